@@ -4,7 +4,7 @@
 use protox::prost::Message;
 use std::{env, error::Error, fs, path::PathBuf};
 
-const PROTOS: [&str; 18] = [
+const PROTOS: [&str; 9] = [
     "etcd/kv.proto",
     "etcd/rpc.proto",
     "etcd/authpb.proto",
@@ -13,16 +13,7 @@ const PROTOS: [&str; 18] = [
     "etcd/maintenance.proto",
     "etcd/lock.proto",
     "etcd/election.proto",
-    "clustermesh/v1/relay.proto",
-    "clustermesh/v1/session.proto",
-    "clustermesh/v1/stream.proto",
-    "clustermesh/v1/svids.proto",
-    "clustermesh/v1/mesh.proto",
-    "clustermesh/v1/local.proto",
-    "clustermesh/v1/enrolment.proto",
-    "clustermesh/v1/history.proto",
-    "clustermesh/v1/trust.proto",
-    "clustermesh/v1/roster.proto",
+    "clustermesh/v1/facts.proto",
 ];
 
 /// Hubble's API, as agents serve it. Servers do not, so their descriptors do not contain these files.
@@ -84,8 +75,6 @@ fn main() -> Result<(), Box<dyn Error>> {
 
         let services = out.join("services");
         fs::create_dir_all(&services)?;
-        let of_servers = protox::compile(PROTOS, ["proto"])?;
-        fs::write(out.join("descriptors.bin"), of_servers.encode_to_vec())?;
         let of_agents = protox::compile(HUBBLE_PROTOS, ["proto"])?;
         fs::write(out.join("hubble.bin"), of_agents.encode_to_vec())?;
         // Every message is taken from the first pass, so this one emits services only.
@@ -96,7 +85,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             .extern_path(".etcdserverpb", "crate::etcd::rpc")
             .extern_path(".v3lockpb", "crate::etcd::lock")
             .extern_path(".v3electionpb", "crate::etcd::election")
-            .extern_path(".clustermesh.v1", "crate::v1")
+            .extern_path(".clustermesh.v1", "crate::facts")
             .extern_path(".clustermesh.runtime.v1", "crate::runtime")
             .extern_path(".tetragon", "crate::tetragon")
             .extern_path(".tetragon.EncodedEvent", "crate::runtime::EncodedEvent")

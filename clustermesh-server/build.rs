@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=durable/proto");
     println!("cargo::rerun-if-changed=core/proto");
     println!("cargo::rerun-if-changed=../api/proto");
+    println!("cargo::rerun-if-changed=../api/rpc/proto");
     println!("cargo::rerun-if-changed=build.rs");
     let descriptors = protox::compile(
         [
@@ -20,13 +21,14 @@ fn main() -> Result<(), Box<dyn Error>> {
             "durable/proto",
             "core/proto",
             "../api/proto",
+            "../api/rpc/proto",
         ],
     )?;
     tonic_prost_build::configure()
         .extern_path(".clustermesh.raft.v1", "::clustermesh_raft::wire")
         .extern_path(".clustermesh.store.v1", "::clustermesh_durable::pb")
         .extern_path(".clustermesh.core.v1", "::clustermesh_core::pb")
-        .extern_path(".clustermesh.v1", "::clustermesh_api::v1")
+        .extern_path(".clustermesh.v1", "::clustermesh_rpc::v1")
         .extern_path(".mvccpb", "::clustermesh_api::etcd::mvcc")
         .extern_path(".authpb", "::clustermesh_api::etcd::auth")
         .extern_path(".etcdserverpb", "::clustermesh_api::etcd::rpc")

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::v1::condition::Severity;
-use crate::v1::{Condition, Conditions};
+use crate::facts::Condition;
+use crate::facts::condition::Severity;
 
 impl Severity {
     /// Its name in JSON and metrics.
@@ -46,14 +46,5 @@ impl fmt::Display for Condition {
             write!(formatter, "{}: ", self.object)?;
         }
         formatter.write_str(&self.cause)
-    }
-}
-
-impl From<Vec<Condition>> for Conditions {
-    fn from(entries: Vec<Condition>) -> Self {
-        Self {
-            entries,
-            omitted: 0,
-        }
     }
 }

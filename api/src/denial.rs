@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::facts::denial::Reason;
+use crate::facts::{Denial, FlowEnd};
 use crate::limits::{MAX_PROBLEM_BYTES, MAX_SERVICES_PER_DENIAL};
 use crate::names::{check_dns_label, check_dns_subdomain};
-use crate::v1::denial::Reason;
-use crate::v1::{Denial, FlowEnd};
 
 impl Reason {
     /// Whether packets are dropped. Otherwise the proxy answers with a refusal.

@@ -103,11 +103,9 @@ pub mod etcd {
     }
 }
 
-/// Package `clustermesh.v1`: node sessions, the agents' stream, the operator's API, the agent's local API.
-pub mod v1 {
+/// The messages of package `clustermesh.v1` that pure cores use. `clustermesh-rpc` has the whole package.
+pub mod facts {
     pub use crate::generated::messages::clustermesh::v1::*;
-    #[cfg(feature = "grpc")]
-    include!(concat!(env!("OUT_DIR"), "/services/clustermesh.v1.rs"));
 }
 
 /// The part of Hubble's API that agents serve.
@@ -184,10 +182,6 @@ pub mod otlp {
     ));
 }
 
-/// An encoded `google.protobuf.FileDescriptorSet` of the servers' API, for reflection and the JSON gateway.
-#[cfg(feature = "grpc")]
-pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
-
-/// The same of Hubble's API, which agents serve.
+/// An encoded `google.protobuf.FileDescriptorSet` of Hubble's API, which agents serve.
 #[cfg(feature = "grpc")]
 pub const HUBBLE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hubble.bin"));

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::etcd::mvcc::KeyValue;
+use crate::facts::LedgerReport;
 use crate::keys::{EGRESS_POLICIES_PREFIX, HEARTBEAT_KEY, STORED_SERVICES_PREFIX};
 use crate::manifest::{
     ManifestKind, StoredEgressGatewayPolicy, StoredLoadBalancerIp, StoredService,
 };
 use crate::records::Node;
-use crate::v1::LedgerReport;
 
 /// Below it, each reserved number has its [`Owner::id`] in decimal. Nodes get these records, so they outlast a second restore.
 pub const RESERVED_PREFIX: &str = "clustermesh.io/reserved/v1/";

@@ -1,7 +1,7 @@
 //! The contract: protobuf, key schema, records, validation and limits; no I/O.
 //!
-//! * [`etcd`] and [`v1`]: the messages of the etcd v3 API and of our own services; with feature `grpc` also their
-//!   clients and servers.
+//! * [`etcd`]: the messages of the etcd v3 API; with feature `grpc` also its clients and servers.
+//! * [`facts`]: the few messages of our own services that pure cores use. `clustermesh-rpc` has the others.
 //! * [`hubble`]: the part of Hubble's API that agents serve, in the same way; [`hubble_json`]: flows as JSON.
 //! * [`tetragon`]: the same of Tetragon's API; [`runtime`]: what agent and `clustermesh-runtime` exchange.
 //! * [`keys`]: every key of the schema as one typed [`RecordKey`].
@@ -17,7 +17,7 @@
 //!
 //! Build scripts can compile protobuf that imports ours. They add `../../api/proto` (relative to their crate) to the
 //! include path, and map the packages with `extern_path`: `.mvccpb` to `::clustermesh_api::etcd::mvcc`, `.etcdserverpb`
-//! to `::clustermesh_api::etcd::rpc`, `.clustermesh.v1` to `::clustermesh_api::v1`.
+//! to `::clustermesh_api::etcd::rpc`.
 
 mod generated;
 
@@ -38,13 +38,11 @@ pub mod limits;
 pub mod manifest;
 pub mod mutants;
 pub mod names;
-mod packed;
 pub mod pattern;
 mod problems;
 pub mod reach;
 pub mod record;
 pub mod records;
-mod requests;
 pub mod roster;
 pub mod runtime;
 pub mod srv6;
@@ -52,8 +50,8 @@ pub mod stand_in;
 pub mod validate;
 
 #[cfg(feature = "grpc")]
-pub use generated::{FILE_DESCRIPTOR_SET, HUBBLE_DESCRIPTOR_SET, spiffe};
-pub use generated::{etcd, hubble, otlp, tetragon, v1};
+pub use generated::{HUBBLE_DESCRIPTOR_SET, spiffe};
+pub use generated::{etcd, facts, hubble, otlp, tetragon};
 pub use identity_split::IdentitySplit;
 pub use keys::{Kind, RecordKey, Tree};
 pub use record::{Record, RecordError};

@@ -1,6 +1,6 @@
 //! The objects that the model of a node refuses or retains.
 
-use crate::v1::Problem;
+use crate::facts::Problem;
 
 impl Problem {
     /// `detail` gives the consequence and the remedy.

@@ -10,8 +10,6 @@ use serde::{Deserialize, Serialize};
 
 pub use token::{MeshToken, MeshTokenError};
 
-use crate::v1::{GroupLink, RosterStatus};
-
 /// Value: `clustermesh_mesh::roster::Membership`. Nodes and peers cannot read it, and the copy in Kubernetes has it.
 pub const ROSTER_KEY: &str = "clustermesh.io/alloc/roster";
 
@@ -115,31 +113,6 @@ impl Roster {
             }
             (Some(one), Some(other)) if one.is_founder || other.is_founder => Relation::Transit,
             _ => Relation::Apart,
-        }
-    }
-}
-
-/// The result has no CAs.
-impl From<&RosterStatus> for Roster {
-    fn from(status: &RosterStatus) -> Self {
-        let members = status.members.iter().map(|shown| {
-            let member = Member {
-                incarnation: Incarnation {
-                    number: shown.incarnation,
-                    first_ca: String::new(),
-                },
-                group: shown.group.clone(),
-                is_founder: shown.founder,
-                is_removed: shown.removed,
-                bundle: String::new(),
-                entry_points: shown.entry_points.clone(),
-            };
-            (shown.name.clone(), member)
-        });
-        let pair = |GroupLink { one, other }: &GroupLink| link(one, other);
-        Self {
-            members: members.collect(),
-            links: status.links.iter().map(pair).collect(),
         }
     }
 }

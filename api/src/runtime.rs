@@ -81,7 +81,7 @@ pub struct Pod {
 pub struct Report {
     /// Each pod by its key in the feed, with the reason if it is not traced or lacks a policy.
     pub pods: BTreeMap<String, Option<String>>,
-    /// See [`crate::v1::PolicyReport::tracing_policies`].
+    /// See `PolicyReport.tracing_policies` in `session.proto`.
     pub policies: BTreeMap<String, String>,
     /// Counters by the names of their outcomes. Each starts at zero with the eBPF maps or with the process.
     pub counters: BTreeMap<String, u64>,

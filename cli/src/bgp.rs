@@ -3,10 +3,10 @@
 use anyhow::{Result, anyhow};
 use clap::{Args, Subcommand};
 use clustermesh_api::bgp::ESTABLISHED;
-use clustermesh_api::v1::agent_client::AgentClient;
-use clustermesh_api::v1::{BgpRoute, BgpRoutesRequest, BgpSession, NodeStatus, node_status};
 use clustermesh_client::local;
 use clustermesh_process::clock::unix_ms;
+use clustermesh_rpc::v1::agent_client::AgentClient;
+use clustermesh_rpc::v1::{BgpRoute, BgpRoutesRequest, BgpSession, NodeStatus, node_status};
 use serde_json::{Value, json};
 
 use crate::agent::{self, AgentArgs};

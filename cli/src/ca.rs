@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use clustermesh_api::v1::ca_status::{Holder, Stage};
-use clustermesh_api::v1::{CaStatus, RevokeHolderRequest, RotateCaRequest};
 use clustermesh_client::Client;
 use clustermesh_client::trust::{FollowError, Follower};
+use clustermesh_rpc::v1::ca_status::{Holder, Stage};
+use clustermesh_rpc::v1::{CaStatus, RevokeHolderRequest, RotateCaRequest};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clustermesh_api::manifest::ManifestKind;
-use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::commands::CLOUD_CIDR_INCOMPLETE;
 use clustermesh_kubernetes_admin::access::{Installation, wait_until_ready};
+use clustermesh_rpc::v1::MeshStatusResponse;
 use serde_json::Value;
 use tokio::time::timeout;
 

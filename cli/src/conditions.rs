@@ -1,10 +1,10 @@
 //! Shows conditions. All commands use this form, and judge nothing themselves.
 
-use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_conditions::causes::{Group, grouped};
 use clustermesh_conditions::list::turns;
 use clustermesh_conditions::{Condition, Conditions, Severity, Verdict};
 use clustermesh_process::clock::unix_ms;
+use clustermesh_rpc::v1::MeshStatusResponse;
 
 use crate::output::printable;
 

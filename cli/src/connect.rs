@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Error, Result, anyhow, bail};
-use clustermesh_api::v1::ConnectionFailure as Failure;
 use clustermesh_client::{Client, ClientConfig, ClientError, NO_LEADER, Route, TlsPaths};
 use clustermesh_kubernetes_admin::access::{Access, Installation, NoKubeconfig, wait_until_ready};
 use clustermesh_process::{CertificateSubject, Organisation, said_once};
+use clustermesh_rpc::v1::ConnectionFailure as Failure;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use anyhow::{Error, Result, anyhow, bail, ensure};
 use clustermesh_api::names::hubble_server_name;
-use clustermesh_api::v1::DiagnosisMessage;
-use clustermesh_api::v1::diagnosis_client::DiagnosisClient;
 use clustermesh_client::{Client, ClientConfig, ClientError, Opening, Route, Transport};
 use clustermesh_node_core::diagnosis::{Backends, Dial, Dialled, Resolve, Resolved, ServiceUse};
+use clustermesh_rpc::v1::DiagnosisMessage;
+use clustermesh_rpc::v1::diagnosis_client::DiagnosisClient;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::DuplexStream;

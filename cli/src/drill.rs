@@ -11,11 +11,11 @@ use clap::Args;
 use clustermesh_api::{
     limits::MAX_DRILL_SECONDS,
     manifest::{API_VERSION, DEFAULT_NAMESPACE, DrillManifest, DrillSpec, KIND_DRILL, Metadata},
-    v1::{DrillStatus, ObjectRef},
 };
 use clustermesh_client::Client;
 use clustermesh_explain::stranded_without;
 use clustermesh_process::{LastFault, shutdown_signal};
+use clustermesh_rpc::v1::{DrillStatus, ObjectRef};
 use tokio::time::{sleep, timeout};
 
 use crate::{

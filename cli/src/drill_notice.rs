@@ -1,6 +1,6 @@
 //! A running drill, as `status` and other commands mention it.
 
-use clustermesh_api::v1::{DrillReport, DrillStatus, MeshStatusResponse};
+use clustermesh_rpc::v1::{DrillReport, DrillStatus, MeshStatusResponse};
 use serde_json::{Value, json};
 
 use crate::output::{self, printable};

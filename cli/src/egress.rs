@@ -9,10 +9,10 @@ use clustermesh_api::{
         DEFAULT_NAMESPACE, EgressGateway, PlannedGateway, StoredEgressGatewayPolicy, StoredManifest,
     },
     records::{AddressType, Node, NodeEgress},
-    v1::MeshStatusResponse,
 };
 use clustermesh_client::Client;
 use clustermesh_conditions::mesh::Silence;
+use clustermesh_rpc::v1::MeshStatusResponse;
 use serde::Serialize;
 
 use crate::{

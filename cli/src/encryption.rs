@@ -7,12 +7,12 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
 use clap::{Args, Subcommand};
-use clustermesh_api::v1::agent_client::AgentClient;
-use clustermesh_api::v1::{
+use clustermesh_client::local;
+use clustermesh_rpc::v1::agent_client::AgentClient;
+use clustermesh_rpc::v1::{
     EncryptionProof, EncryptionStatusRequest, EncryptionStatusResponse, VerifyEncryptionRequest,
     WireguardPeerStatus,
 };
-use clustermesh_client::local;
 use serde_json::{Value, json};
 use tonic::{Response, Status};
 
@@ -363,7 +363,7 @@ fn peer_row(peer: &WireguardPeerStatus) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::PathStatus;
+    use clustermesh_rpc::v1::PathStatus;
 
     use super::*;
 

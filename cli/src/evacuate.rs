@@ -10,13 +10,13 @@ use clustermesh_api::{
         Manifest, Metadata,
     },
     names::check_cluster_name,
-    v1::{
-        EvacuationStatus, MeshStatusResponse, NodeStatus, ObjectRef, node_status,
-        object_outcome::Action,
-    },
 };
 use clustermesh_client::Client;
 use clustermesh_conditions::catalogue::mesh::DRAIN_IGNORED;
+use clustermesh_rpc::v1::{
+    EvacuationStatus, MeshStatusResponse, NodeStatus, ObjectRef, node_status,
+    object_outcome::Action,
+};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -266,7 +266,7 @@ pub fn of_service(
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::PeerStatus;
+    use clustermesh_rpc::v1::PeerStatus;
 
     use super::*;
 

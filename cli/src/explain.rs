@@ -12,7 +12,6 @@ use clustermesh_api::{
     IdentitySplit, Record, RecordKey,
     keys::{CILIUM_PREFIX, LOCAL_SLICES_PREFIX},
     manifest::{ManifestKind, Receivers},
-    v1::{MeshStatusResponse, NodeStatus, PolicyReport, SendingReport, node_status, peer_status},
 };
 use clustermesh_client::Client;
 use clustermesh_conditions::catalogue::in_force::{MTLS_FAILS, PROXY_FAILS};
@@ -26,6 +25,9 @@ use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_node_core::policy::{HttpSample, Sample};
 use clustermesh_node_core::records::{ClusterName, PROTOCOL_TCP, PROTOCOL_UDP};
 use clustermesh_node_core::{EncryptionMode, EncryptionSettings};
+use clustermesh_rpc::v1::{
+    MeshStatusResponse, NodeStatus, PolicyReport, SendingReport, node_status, peer_status,
+};
 
 use crate::{
     connect::connect,
@@ -456,8 +458,8 @@ fn way_text(way: &Way) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{DeadNodes, PeerStatus, ReachabilityReport};
     use clustermesh_explain::{Kind, Path, Side, Step};
+    use clustermesh_rpc::v1::{DeadNodes, PeerStatus, ReachabilityReport};
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Statuses for tests.
 
-use clustermesh_api::v1::{DeadNodes, MeshStatusResponse, NodeStatus, ReachabilityReport};
+use clustermesh_rpc::v1::{DeadNodes, MeshStatusResponse, NodeStatus, ReachabilityReport};
 
 /// A node of cluster `a` that reports, for each cluster, the dead nodes and how many nodes there are.
 pub fn observer(name: &str, dead: &[(&str, &[&str], u32)]) -> NodeStatus {

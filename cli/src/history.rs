@@ -6,13 +6,13 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use clustermesh_api::hubble::Timestamp;
 use clustermesh_api::manifest::{DEFAULT_NAMESPACE, ManifestKind, Scope};
-use clustermesh_api::v1::{
-    FieldChange, HistoryCategory as Category, HistoryEntry, HistoryGap, HistoryRequest,
-    HistoryResponse,
-};
 use clustermesh_client::Client;
 use clustermesh_history::{GATEWAY_KINDS, as_written};
 use clustermesh_process::clock::{millis, unix_ms};
+use clustermesh_rpc::v1::{
+    FieldChange, HistoryCategory as Category, HistoryEntry, HistoryGap, HistoryRequest,
+    HistoryResponse,
+};
 use serde_json::{Value, json};
 
 use crate::connect::connect;

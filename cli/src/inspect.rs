@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
-use clustermesh_api::v1::InspectionRequest;
-use clustermesh_api::v1::inspection_client::InspectionClient;
 use clustermesh_client::Client;
 use clustermesh_kubernetes_admin::access::{Installation, Pods};
 use clustermesh_node_core::endpoints::locations::DEFAULT_STATE_DIR;
 use clustermesh_process::inspect::{self, Report, Request};
 use clustermesh_process::logging::check_levels;
+use clustermesh_rpc::v1::InspectionRequest;
+use clustermesh_rpc::v1::inspection_client::InspectionClient;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

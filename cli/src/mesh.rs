@@ -9,11 +9,11 @@ use anyhow::{Result, anyhow};
 use clap::{ArgGroup, Args, Subcommand};
 use clustermesh_api::limits::INVITATION_TTL_MAX_SECONDS;
 use clustermesh_api::roster::Roster;
-use clustermesh_api::v1::edit_roster_request::{Edit, Set};
-use clustermesh_api::v1::{GroupLink, InviteClusterRequest};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_conditions::catalogue::roster::FOUNDER_UNREACHABLE;
 use clustermesh_kubernetes_admin::access::Installation;
+use clustermesh_rpc::v1::edit_roster_request::{Edit, Set};
+use clustermesh_rpc::v1::{GroupLink, InviteClusterRequest};
 use serde_json::json;
 use tokio::time::timeout;
 

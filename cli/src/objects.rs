@@ -7,9 +7,9 @@ use clap::{Args, ValueEnum, builder::PossibleValue};
 use clustermesh_api::{
     manifest::{ApiKind, DEFAULT_NAMESPACE, KIND_NODE, Manifest, ManifestKind, Scope},
     names::{check_cluster_name, check_dns_label, check_dns_subdomain},
-    v1::{ObjectOutcome, ObjectRef, object_outcome::Action},
 };
 use clustermesh_kubernetes_core::objects::own_node_note;
+use clustermesh_rpc::v1::{ObjectOutcome, ObjectRef, object_outcome::Action};
 use serde_json::{Value, json};
 
 use crate::{

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::trust::near_expiry;
 use clustermesh_client::{Client, ClientError};
 use clustermesh_conditions::catalogue::certificates;
 use clustermesh_conditions::catalogue::commands::{SERVER_POD_UNREADY, STATUS};
 use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded};
 use clustermesh_conditions::{Condition, Conditions, mesh, servers};
+use clustermesh_rpc::v1::MeshStatusResponse;
 use serde_json::Value;
 use tokio::time::timeout;
 

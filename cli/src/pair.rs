@@ -12,13 +12,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use clustermesh_api::names::check_cluster_name;
-use clustermesh_api::v1::RevokeHolderRequest;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_kubernetes_admin::access::{Installation, NotReady, Target, wait_until_ready};
 use clustermesh_kubernetes_admin::connect::{
     Connected, Declaration, Options, PodRanges, check_not_in_values, check_started, connect,
     declare, forget,
 };
+use clustermesh_rpc::v1::RevokeHolderRequest;
+use clustermesh_rpc::v1::peer_status::State;
 use ipnetwork::IpNetwork;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;

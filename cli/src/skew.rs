@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::v1::{MeshStatusResponse, node_status};
 use clustermesh_process::release::numbers;
+use clustermesh_rpc::v1::{MeshStatusResponse, node_status};
 use serde::Serialize;
 
 use crate::output;
@@ -98,7 +98,7 @@ pub fn to_text(skew: &Skew<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::NodeStatus;
+    use clustermesh_rpc::v1::NodeStatus;
     use node_status::State::{Connected, Stale};
     use serde_json::json;
 

@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Result, bail};
 use clap::Args;
-use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, PeerStatus, node_status, peer_status};
 use clustermesh_client::Client;
 use clustermesh_conditions::catalogue::commands::{STATUS, WAIT_FAILED};
 use clustermesh_conditions::causes::{Group, grouped};
@@ -18,6 +17,7 @@ use clustermesh_conditions::{Conditions, Verdict};
 use clustermesh_kubernetes_admin::access::{Installation, wait_until_ready};
 use clustermesh_kubernetes_admin::install::agents_wanted;
 use clustermesh_process::release;
+use clustermesh_rpc::v1::{MeshStatusResponse, NodeStatus, PeerStatus, node_status, peer_status};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

@@ -16,12 +16,12 @@ use clustermesh_api::etcd::rpc::{Member, StatusResponse};
 use clustermesh_api::hubble::Timestamp;
 use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble_json;
-use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
 use clustermesh_kubernetes_admin::access::Pods;
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::inspect::Request;
 use clustermesh_process::redact;
+use clustermesh_rpc::v1::MeshStatusResponse;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout};
 

@@ -16,12 +16,12 @@ use anyhow::{Result, bail};
 use clap::Args;
 use clustermesh_api::RecordKey;
 use clustermesh_api::records::ClusterConfig;
-use clustermesh_api::v1::agent_client::AgentClient;
-use clustermesh_api::v1::{AgentStatusRequest, AgentStatusResponse};
 use clustermesh_client::{Client, ClientConfig, ClientError, local};
 use clustermesh_conditions::Kind;
 use clustermesh_conditions::catalogue::commands;
 use clustermesh_process::clock::unix_seconds;
+use clustermesh_rpc::v1::agent_client::AgentClient;
+use clustermesh_rpc::v1::{AgentStatusRequest, AgentStatusResponse};
 use serde_json::json;
 use tokio::time::timeout;
 

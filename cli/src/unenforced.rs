@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::NodeStatus;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::commands::POLICIES_BYPASSED;
 use clustermesh_kubernetes_admin::access::Installation;
 use clustermesh_kubernetes_admin::install::{unread_policies, unread_warning};
+use clustermesh_rpc::v1::NodeStatus;
 use tokio::time::timeout;
 
 use crate::output;

@@ -14,9 +14,9 @@ use clustermesh_api::manifest::{
     ManifestKind, Metadata, Protocol, ServiceCheck, ServiceManifest, ServicePort, ServiceSpec,
     StoredService,
 };
-use clustermesh_api::v1::{CreateTokenRequest, CreateTokenResponse, Machine, Token, machine};
 use clustermesh_client::{ClientError, JoinToken};
 use clustermesh_process::clock::since_epoch;
+use clustermesh_rpc::v1::{CreateTokenRequest, CreateTokenResponse, Machine, Token, machine};
 use serde_json::{Value, json};
 
 use crate::connect::connect;

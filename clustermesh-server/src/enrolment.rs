@@ -22,10 +22,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use clustermesh_api::v1::enrolment_server::EnrolmentServer;
-use clustermesh_api::v1::machines_server::MachinesServer;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::{ServerTls, TlsPaths};
+use clustermesh_rpc::v1::enrolment_server::EnrolmentServer;
+use clustermesh_rpc::v1::machines_server::MachinesServer;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::Status;

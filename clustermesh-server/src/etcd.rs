@@ -17,7 +17,6 @@ pub use own_urls::OwnUrls;
 
 use std::time::Duration;
 
-use clustermesh_api::FILE_DESCRIPTOR_SET;
 use clustermesh_api::etcd::election::election_server::ElectionServer;
 use clustermesh_api::etcd::lock::lock_server::LockServer;
 use clustermesh_api::etcd::rpc::auth_server::AuthServer;
@@ -27,6 +26,7 @@ use clustermesh_api::etcd::rpc::lease_server::LeaseServer;
 use clustermesh_api::etcd::rpc::maintenance_server::MaintenanceServer;
 use clustermesh_api::limits::MAX_VALUE_BYTES;
 use clustermesh_process::Drain;
+use clustermesh_rpc::FILE_DESCRIPTOR_SET;
 use tonic::codec::CompressionEncoding;
 use tonic::service::RoutesBuilder;
 

@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::history_server::HistoryServer;
 use clustermesh_history::backup::RESTORED;
 use clustermesh_history::{Feed, Journal};
 use clustermesh_process::TaskGroup;
 use clustermesh_raft::{OnApply, wall_clock};
+use clustermesh_rpc::v1::history_server::HistoryServer;
 use tonic::Status;
 use tonic::service::RoutesBuilder;
 use tracing::warn;

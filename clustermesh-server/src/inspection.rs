@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use clustermesh_api::v1::inspection_server::Inspection;
-use clustermesh_api::v1::{InspectionRequest, InspectionResponse};
 use clustermesh_process::inspect;
 use clustermesh_process::redact::LEFT_OUT;
+use clustermesh_rpc::v1::inspection_server::Inspection;
+use clustermesh_rpc::v1::{InspectionRequest, InspectionResponse};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use tracing::info;

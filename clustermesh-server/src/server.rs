@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use clustermesh_api::v1::inspection_server::InspectionServer;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::{
     AdminPages, AdminServer, ClientTls, DrainEnd, DrainTrigger, ServerTls, Startup, TaskGroup,
@@ -18,6 +17,7 @@ use clustermesh_process::{
 use clustermesh_raft::{
     Data, NoTransport, Node, Replica, ReplicaConfig, ReplicaHandler, Transport,
 };
+use clustermesh_rpc::v1::inspection_server::InspectionServer;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::service::Routes;

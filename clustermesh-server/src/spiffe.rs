@@ -9,12 +9,12 @@ use std::time::{Duration, SystemTime};
 
 use clustermesh_api::limits::MAX_SVIDS_PER_MINUTE;
 use clustermesh_api::records::{SpiffeTrust, check_audiences};
-use clustermesh_api::v1::svids_server::{Svids, SvidsServer};
-use clustermesh_api::v1::{SignJwtRequest, SignJwtResponse, SignSvidRequest, SignSvidResponse};
 use clustermesh_ca::{CaError, Request as SigningRequest};
 use clustermesh_mesh::spiffe::rotation::{self, NoSigner};
 use clustermesh_mesh::spiffe::{Asked, SigningRate, SvidRefused, dns_name, identify};
 use clustermesh_process::Stopwatch;
+use clustermesh_rpc::v1::svids_server::{Svids, SvidsServer};
+use clustermesh_rpc::v1::{SignJwtRequest, SignJwtResponse, SignSvidRequest, SignSvidResponse};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tonic::{Request, Response, Status};

@@ -21,11 +21,11 @@ mod service;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use clustermesh_api::v1::peer_status::State;
-use clustermesh_api::v1::trust_server::TrustServer;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::trust::{Kind, Roster, Seen, keys_of};
 use clustermesh_process::{ServerTls, TaskGroup};
+use clustermesh_rpc::v1::peer_status::State;
+use clustermesh_rpc::v1::trust_server::TrustServer;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::service::RoutesBuilder;

@@ -3,13 +3,6 @@
 use bytes::{Buf, Bytes};
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::mvcc::{Event, KeyValue};
-use clustermesh_api::v1::agent_watch_response::Message as Sent;
-use clustermesh_api::v1::session_request::Message as Asked;
-use clustermesh_api::v1::{
-    AgentWatchResponse, DeleteEndpoint, EndpointReadiness, Events, Hello, Listing, PortReadiness,
-    ReportReadiness, SessionRequest, StreamStart, SyncEndpoints, UpsertEndpoint, Watermark,
-    Watermarks,
-};
 use clustermesh_api::{IdentitySplit, Record, RecordKey};
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::claims::{
@@ -22,6 +15,13 @@ use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::kernel::tables::Tables;
 use clustermesh_node_core::progress::Position;
 use clustermesh_node_core::{Model, Settings, UnderlayPath};
+use clustermesh_rpc::v1::agent_watch_response::Message as Sent;
+use clustermesh_rpc::v1::session_request::Message as Asked;
+use clustermesh_rpc::v1::{
+    AgentWatchResponse, DeleteEndpoint, EndpointReadiness, Events, Hello, Listing, PortReadiness,
+    ReportReadiness, SessionRequest, StreamStart, SyncEndpoints, UpsertEndpoint, Watermark,
+    Watermarks,
+};
 use prost::Message;
 
 use crate::peers;

@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::limits::MAX_DENIALS_PER_CLUSTER;
-use clustermesh_api::v1::denial::Reason;
-use clustermesh_api::v1::pair_end::State;
-use clustermesh_api::v1::{
-    ClusterDenials, ClusterPairs, Denial, DenialsResponse, FlowEnd, PairEnd, PairsResponse,
-};
 use clustermesh_client::referral::VmAnswer;
 use clustermesh_conditions::pairs::{Health, accepted_from_peer as accepted_ends, bare, merged};
 use clustermesh_mesh::MapReader;
 use clustermesh_mesh::services::denials::{accepted_from_peer, conditions};
 use clustermesh_proxy_core::test_request::{Response, parse};
+use clustermesh_rpc::v1::denial::Reason;
+use clustermesh_rpc::v1::pair_end::State;
+use clustermesh_rpc::v1::{
+    ClusterDenials, ClusterPairs, Denial, DenialsResponse, FlowEnd, PairEnd, PairsResponse,
+};
 use prost::Message as _;
 
 /// A peer raises conditions only about a Service that it shares, and puts no free text into them.

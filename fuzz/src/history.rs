@@ -1,6 +1,6 @@
 //! A record's key and two of its values, as the change history reads them.
 
-use clustermesh_api::v1::HistoryEntry;
+use clustermesh_rpc::v1::HistoryEntry;
 
 /// The input has a line for each.
 pub(crate) fn describe(input: &[u8]) -> bool {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::{RelayDatagram, RelayMessage};
 use clustermesh_relay_core::channels::Channels;
 use clustermesh_relay_core::frame::{FRAME_BYTES_MAX, Frame};
 use clustermesh_relay_core::probe::{Keys, Probe, sender_of};
@@ -11,6 +10,7 @@ use clustermesh_relay_core::switch::{OWN_LINK, Party, Switch};
 use clustermesh_relay_core::wire::{
     Greeter, Label, binding_request, binding_response, bound_address, runs,
 };
+use clustermesh_rpc::v1::{RelayDatagram, RelayMessage};
 use prost::Message as _;
 
 pub(crate) fn frame(bytes: &[u8]) -> bool {

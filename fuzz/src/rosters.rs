@@ -1,9 +1,9 @@
 //! An invitation, and a founder's claims.
 
 use clustermesh_api::roster::MeshToken;
-use clustermesh_api::v1::GroupLink;
-use clustermesh_api::v1::edit_roster_request::Edit;
 use clustermesh_mesh::roster::{Card, Claims, Invitation, Membership, Newcomer, RosterError};
+use clustermesh_rpc::v1::GroupLink;
+use clustermesh_rpc::v1::edit_roster_request::Edit;
 
 /// A token is written as it was read.
 pub fn token(bytes: &[u8]) -> bool {

@@ -46,6 +46,9 @@ done
 for crate in server kubernetes cni; do
     independent "clustermesh-$crate" clustermesh-node-core "each edit of the agent's model would rebuild it"
 done
+for crate in core node-core kubernetes-core proxy; do
+    independent "clustermesh-$crate" clustermesh-rpc "each edit of our own protobuf would rebuild it"
+done
 independent clustermesh-cli clustermesh-kubernetes "each edit of the controller would rebuild it"
 independent clustermesh-integration 'clustermesh-(conditions|mesh|node-core)' "each edit there would rebuild the lab and all scenarios"
 exit "$status"

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::MAX_L2_GAPS;
-use clustermesh_api::v1::{AgentStatusResponse, BgpRoute, BgpSession, Hello, ReportApplied};
 use clustermesh_conditions::{Condition, node_state};
 use clustermesh_node_core::announce::Vip;
 use clustermesh_node_core::kernel::tables::frontend_key;
 use clustermesh_node_core::srv6::Learnt;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::{AgentStatusResponse, BgpRoute, BgpSession, Hello, ReportApplied};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use clustermesh_api::v1::Condition;
 use clustermesh_client::trust::{Follower, LOOK_INTERVAL, near_expiry};
 use clustermesh_client::{Client, TlsPaths};
 use clustermesh_conditions::catalogue::certificates::of_expiry;
 use clustermesh_process::Drain;
 use clustermesh_process::tick::coming_tick;
+use clustermesh_rpc::v1::Condition;
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 

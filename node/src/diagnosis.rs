@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use clustermesh_api::v1::Hello;
-use clustermesh_api::v1::diagnosis_server::DiagnosisServer;
 use clustermesh_client::Client;
 use clustermesh_process::{Drain, ServerTls};
+use clustermesh_rpc::v1::Hello;
+use clustermesh_rpc::v1::diagnosis_server::DiagnosisServer;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;

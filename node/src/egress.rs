@@ -18,7 +18,6 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use clustermesh_api::v1::EgressReport;
 use clustermesh_conditions::catalogue::features::EGRESS_GATEWAY_FENCED;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
@@ -29,6 +28,7 @@ use clustermesh_egress_gw::{Agent as _, Duty, Faults, Numbers, TABLE};
 use clustermesh_node_core::egress::{KnownAddresses, KnownEgress, KnownEntry, Service, Sight};
 use clustermesh_node_core::policy::PolicyNode;
 use clustermesh_node_core::records::PROTOCOL_TCP;
+use clustermesh_rpc::v1::EgressReport;
 use ipnetwork::IpNetwork;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;

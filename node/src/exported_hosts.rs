@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use clustermesh_api::v1::Hello;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_nftables::{Table, TableId};
@@ -14,6 +13,7 @@ use clustermesh_node_core::connector::PORTS;
 use clustermesh_node_core::endpoints::readiness::{PortHealth, Target};
 use clustermesh_node_core::exported_hosts::Exports;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::Hello;
 
 use crate::base::ticks;
 use crate::contract::feature::Feature;

@@ -87,7 +87,7 @@ pub struct PolicyFeature {
     /// The addresses that a node reports.
     addresses: Mutex<HostAddresses>,
     /// The denied calls that it reports.
-    denials: parking_lot::Mutex<Vec<clustermesh_api::v1::Denial>>,
+    denials: parking_lot::Mutex<Vec<clustermesh_rpc::v1::Denial>>,
     /// The proxy's refusals since those were last collected.
     refusals: parking_lot::Mutex<BTreeSet<clustermesh_ebpf::abi::DeniedCall>>,
 }

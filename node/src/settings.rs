@@ -9,8 +9,8 @@ pub mod strict;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::v1::{Condition, Hello};
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::{Condition, Hello};
 use tokio::sync::{Notify, watch};
 
 use crate::base::config::{Config, Routing, shared};

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::{AgentStatusResponse, Hello, Srv6Status};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::features::SRV6_INCOMPLETE;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{Srv6Key, Srv6Value};
 use clustermesh_node_core::srv6::{Inputs, Learnt, Locator, Table};
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::{AgentStatusResponse, Hello, Srv6Status};
 use ipnetwork::IpNetwork;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clustermesh_api::v1::{AgentProgram, AgentUpgrade, Condition, Hello};
 use clustermesh_conditions::catalogue::settings::AGENT_UPGRADE_FAILED;
 use clustermesh_node_core::upgrade::Trial;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::{AgentProgram, AgentUpgrade, Condition, Hello};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::sleep;

@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use clustermesh_api::v1::EnrolResponse;
-use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol_over, new_key};
 use clustermesh_node::agent::{self, FEATURES};
@@ -20,6 +18,8 @@ use clustermesh_node::control::{command, uninstall};
 use clustermesh_node::kernel::reduced;
 use clustermesh_process::files::install;
 use clustermesh_process::{KnownAuthority, LastFault, LogFormat, dial, logging, shutdown_signal};
+use clustermesh_rpc::v1::EnrolResponse;
+use clustermesh_rpc::v1::enrol_request::Proof;
 use tokio::time::{sleep, timeout};
 use toml::{Table, Value};
 use tracing::warn;

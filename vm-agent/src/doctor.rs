@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::bail;
-use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_client::enrolment::validity;
 use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
@@ -15,6 +14,7 @@ use clustermesh_node::base::config::encryption::BackendChoice;
 use clustermesh_node::base::privileges;
 use clustermesh_node::control::command::{self, Output};
 use clustermesh_node::netlink;
+use clustermesh_rpc::v1::AgentStatusResponse;
 use nix::sys::statvfs::statvfs;
 use tokio::time::{Instant, sleep};
 

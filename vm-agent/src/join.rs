@@ -12,8 +12,6 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use clustermesh_api::names::check_dns_subdomain;
-use clustermesh_api::v1::enrol_request::Proof;
-use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse, Membership};
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol, key_sha256, validity};
 use clustermesh_conditions::catalogue::kind_of;
@@ -28,6 +26,8 @@ use clustermesh_node::kernel::reduced;
 use clustermesh_node::netlink;
 use clustermesh_process::files::install;
 use clustermesh_process::{KnownAuthority, dial};
+use clustermesh_rpc::v1::enrol_request::Proof;
+use clustermesh_rpc::v1::{AgentStatusResponse, EnrolResponse, Membership};
 use tokio::time::{Instant, sleep};
 
 use crate::settings::{self, Place};

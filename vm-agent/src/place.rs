@@ -4,11 +4,11 @@
 use std::net::IpAddr;
 
 use clustermesh_api::address::parse_cidr;
-use clustermesh_api::v1::EnrolResponse;
 use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::kernel::host::{Underlay, device_with, is_behind_nat, own_addresses};
 use clustermesh_node::netlink;
+use clustermesh_rpc::v1::EnrolResponse;
 
 use crate::settings::{self, Place};
 

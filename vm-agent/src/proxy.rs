@@ -6,10 +6,10 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::bail;
-use clustermesh_api::v1::EnrolResponse;
 use clustermesh_client::enrolment::{Enrolling, enrol};
 use clustermesh_process::dial;
 use clustermesh_process::proxy::Proxy;
+use clustermesh_rpc::v1::EnrolResponse;
 use tokio::time::timeout;
 
 use crate::settings;

@@ -13,9 +13,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::dns::config::Dns;
+use clustermesh_rpc::v1::AgentStatusResponse;
 use tokio::time::{Instant, sleep};
 
 use effect::{Names, Setup};

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_api::address::{parse_address, parse_cidr};
-use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse};
 use clustermesh_conditions::catalogue::agent::ROUTE_CONFLICT;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::kernel::host::HOST_DEVICE;
 use clustermesh_node::netlink;
+use clustermesh_rpc::v1::{AgentStatusResponse, EnrolResponse};
 use nix::net::if_::if_nametoindex;
 use tokio::net::lookup_host;
 use tokio::time::timeout;

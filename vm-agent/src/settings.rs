@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clustermesh_api::stand_in::POOL_OCTETS;
-use clustermesh_api::v1::EnrolResponse;
 use clustermesh_client::TlsPaths;
 use clustermesh_process::dial;
+use clustermesh_rpc::v1::EnrolResponse;
 use serde::Serialize;
 
 /// The agent's configuration.

@@ -1,11 +1,11 @@
 //! `status`: what the agent knows, and what only this machine's files say.
 
 use anyhow::Context as _;
-use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_client::enrolment::validity;
 use clustermesh_conditions::{Kind, node_state};
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::command::{self, Output};
+use clustermesh_rpc::v1::AgentStatusResponse;
 use serde_json::json;
 
 use crate::{clock, settings};

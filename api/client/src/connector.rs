@@ -10,8 +10,8 @@ use std::{
     time::Duration,
 };
 
-use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_process::{ClientTls, TlsError, TlsPaths, dial};
+use clustermesh_rpc::v1::ConnectionFailure;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;

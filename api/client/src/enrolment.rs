@@ -13,13 +13,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use clustermesh_api::v1::enrol_request::Proof;
-use clustermesh_api::v1::enrolment_client::EnrolmentClient;
-use clustermesh_api::v1::{ConnectionFailure, EnrolRequest, EnrolResponse, RenewRequest};
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::files::install;
 use clustermesh_process::tls::strangers::stranger_config;
 use clustermesh_process::{KnownAuthority, LastFault, TlsPaths};
+use clustermesh_rpc::v1::enrol_request::Proof;
+use clustermesh_rpc::v1::enrolment_client::EnrolmentClient;
+use clustermesh_rpc::v1::{ConnectionFailure, EnrolRequest, EnrolResponse, RenewRequest};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};

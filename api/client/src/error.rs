@@ -2,8 +2,8 @@
 
 use std::error::Error;
 
-use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_process::TlsError;
+use clustermesh_rpc::v1::ConnectionFailure;
 use tonic::{Code, Status, TimeoutExpired};
 
 use crate::ConfigError;

@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind};
 
-use clustermesh_api::v1::ConnectionFailure;
+use clustermesh_rpc::v1::ConnectionFailure;
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error};
 
 /// The kind of an error of connecting, or of TLS.

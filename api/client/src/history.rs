@@ -1,8 +1,8 @@
 //! The change history, and the inspection of the connected server.
 
-use clustermesh_api::v1::history_client::HistoryClient;
-use clustermesh_api::v1::inspection_client::InspectionClient;
-use clustermesh_api::v1::{HistoryRequest, HistoryResponse, InspectionRequest, InspectionResponse};
+use clustermesh_rpc::v1::history_client::HistoryClient;
+use clustermesh_rpc::v1::inspection_client::InspectionClient;
+use clustermesh_rpc::v1::{HistoryRequest, HistoryResponse, InspectionRequest, InspectionResponse};
 
 use crate::{Client, ClientError, kv::timed};
 

@@ -1,8 +1,8 @@
 //! Tokens and machines, for the operator.
 
 use clustermesh_api::limits::MAX_GRPC_CLIENT_RECV_BYTES;
-use clustermesh_api::v1::machines_client::MachinesClient;
-use clustermesh_api::v1::{
+use clustermesh_rpc::v1::machines_client::MachinesClient;
+use clustermesh_rpc::v1::{
     ApproveMachineRequest, CreateTokenRequest, CreateTokenResponse, DenyMachineRequest,
     ListMachinesRequest, ListRequestsRequest, ListRequestsResponse, ListTokensRequest, Machine,
     RevokeMachineRequest, RevokeTokenRequest, Token, UpgradeMachinesRequest,

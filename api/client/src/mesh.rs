@@ -3,14 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_api::{
-    limits::{MAX_GRPC_CLIENT_RECV_BYTES, MAX_GRPC_RECV_BYTES, WAIT_MAX_MS},
-    v1::{
-        ApplyRequest, ApplyResponse, Conditions, DeleteRequest, DeleteResponse, DenialsRequest,
-        DenialsResponse, MeshStatusRequest, MeshStatusResponse, ObjectRef, PairsRequest,
-        PairsResponse, TrafficRequest, TrafficResponse, WaitProgress, WaitRequest,
-        mesh_client::MeshClient,
-    },
+use clustermesh_api::limits::{MAX_GRPC_CLIENT_RECV_BYTES, MAX_GRPC_RECV_BYTES, WAIT_MAX_MS};
+use clustermesh_rpc::v1::{
+    ApplyRequest, ApplyResponse, Conditions, DeleteRequest, DeleteResponse, DenialsRequest,
+    DenialsResponse, MeshStatusRequest, MeshStatusResponse, ObjectRef, PairsRequest, PairsResponse,
+    TrafficRequest, TrafficResponse, WaitProgress, WaitRequest, mesh_client::MeshClient,
 };
 use tonic::transport::Channel;
 

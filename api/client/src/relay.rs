@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use clustermesh_api::v1::RelayMessage;
-use clustermesh_api::v1::relay_client::RelayClient;
+use clustermesh_rpc::v1::RelayMessage;
+use clustermesh_rpc::v1::relay_client::RelayClient;
 use tokio::net::TcpStream;
 use tokio_stream::Stream;
 use tonic::{Request, Streaming};

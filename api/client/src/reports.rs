@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::ReportApplied;
+use clustermesh_rpc::v1::ReportApplied;
 use tokio::time::Instant;
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -50,7 +50,7 @@ impl ReportPacer {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::SourceRevision;
+    use clustermesh_rpc::v1::SourceRevision;
 
     use super::*;
 

@@ -4,17 +4,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::admission_client::AdmissionClient;
-use clustermesh_api::v1::edit_roster_request::Edit;
-use clustermesh_api::v1::roster_client::RosterClient;
-use clustermesh_api::v1::{
+use clustermesh_process::proxy::Proxy;
+use clustermesh_process::tls::strangers::stranger_config;
+use clustermesh_process::{KnownAuthority, dial};
+use clustermesh_rpc::v1::admission_client::AdmissionClient;
+use clustermesh_rpc::v1::edit_roster_request::Edit;
+use clustermesh_rpc::v1::roster_client::RosterClient;
+use clustermesh_rpc::v1::{
     DescribeRosterRequest, EditRosterRequest, FollowRosterRequest, InitMeshRequest,
     InviteClusterRequest, InviteClusterResponse, JoinMeshRequest, LeaveMeshRequest, MemberCard,
     ResignRequest, RevokeInvitationRequest, RosterClaims, RosterStatus,
 };
-use clustermesh_process::proxy::Proxy;
-use clustermesh_process::tls::strangers::stranger_config;
-use clustermesh_process::{KnownAuthority, dial};
 use rustls_pki_types::ServerName;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;

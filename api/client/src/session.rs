@@ -1,12 +1,10 @@
 //! Calls of node agents: the stream of records and the session.
 
-use clustermesh_api::{
-    limits::{MAX_GRPC_CLIENT_RECV_BYTES, SESSION_QUEUE_MESSAGES},
-    v1::{
-        AgentWatchRequest, AgentWatchResponse, Hello, SessionRequest, SessionResponse,
-        agent_stream_client::AgentStreamClient, node_session_client::NodeSessionClient,
-        session_request::Message,
-    },
+use clustermesh_api::limits::{MAX_GRPC_CLIENT_RECV_BYTES, SESSION_QUEUE_MESSAGES};
+use clustermesh_rpc::v1::{
+    AgentWatchRequest, AgentWatchResponse, Hello, SessionRequest, SessionResponse,
+    agent_stream_client::AgentStreamClient, node_session_client::NodeSessionClient,
+    session_request::Message,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

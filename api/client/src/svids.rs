@@ -1,7 +1,7 @@
 //! SPIFFE certificates and tokens, for the agent.
 
-use clustermesh_api::v1::svids_client::SvidsClient;
-use clustermesh_api::v1::{SignJwtRequest, SignJwtResponse, SignSvidRequest, SignSvidResponse};
+use clustermesh_rpc::v1::svids_client::SvidsClient;
+use clustermesh_rpc::v1::{SignJwtRequest, SignJwtResponse, SignSvidRequest, SignSvidResponse};
 use rcgen::KeyPair;
 
 use crate::enrolment::signing_request;

@@ -5,7 +5,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_api::{
     etcd::{
         mvcc::KeyValue,
@@ -19,6 +18,7 @@ use clustermesh_api::{
     limits::LIST_PAGE_KEYS,
 };
 use clustermesh_process::ServerTls;
+use clustermesh_rpc::v1::ConnectionFailure;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use tokio::{
     net::TcpListener,

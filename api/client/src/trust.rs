@@ -9,16 +9,16 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use clustermesh_api::v1::trust_client::TrustClient;
-use clustermesh_api::v1::{
-    CaStatus, DescribeCaRequest, RefreshRequest, RefreshResponse, RevokeHolderRequest,
-    RotateCaRequest, TrustVersion, TrustVersionRequest,
-};
 use clustermesh_ca::{Bundle, CaError, Certificate};
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::files::{PRIVATE, sync_directory_of};
 use clustermesh_process::tls::{Expiry, check_loadable};
 use clustermesh_process::{LastFault, TlsPaths};
+use clustermesh_rpc::v1::trust_client::TrustClient;
+use clustermesh_rpc::v1::{
+    CaStatus, DescribeCaRequest, RefreshRequest, RefreshResponse, RevokeHolderRequest,
+    RotateCaRequest, TrustVersion, TrustVersionRequest,
+};
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 

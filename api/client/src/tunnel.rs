@@ -3,8 +3,8 @@
 use std::future::pending;
 
 use bytes::{Bytes, BytesMut};
-use clustermesh_api::v1::TunnelData;
-use clustermesh_api::v1::agent_tunnel_client::AgentTunnelClient;
+use clustermesh_rpc::v1::TunnelData;
+use clustermesh_rpc::v1::agent_tunnel_client::AgentTunnelClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

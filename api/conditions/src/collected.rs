@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::v1::{AgentStatusResponse, EncryptionStatusResponse, ReportApplied};
+use clustermesh_rpc::v1::{AgentStatusResponse, EncryptionStatusResponse, ReportApplied};
 
 use crate::catalogue::{in_force, wireguard};
 use crate::{Condition, Conditions, Kind, list, node_state};
@@ -87,7 +87,7 @@ fn text(condition: &Condition) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::PolicyReport;
+    use clustermesh_rpc::v1::PolicyReport;
 
     use super::*;
 

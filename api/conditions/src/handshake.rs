@@ -1,6 +1,6 @@
 //! Explains why the TLS handshakes of an agent or a peer fail.
 
-use clustermesh_api::v1::ConnectionFailure;
+use clustermesh_rpc::v1::ConnectionFailure;
 
 /// A reason that both ends can see.
 #[derive(Debug, PartialEq, Eq)]

@@ -24,8 +24,8 @@ mod registry;
 pub mod servers;
 mod verdict;
 
-pub use clustermesh_api::v1::condition::Severity;
-pub use clustermesh_api::v1::{Condition, Conditions};
+pub use clustermesh_rpc::v1::condition::Severity;
+pub use clustermesh_rpc::v1::{Condition, Conditions};
 pub use collected::Collected;
 pub use kind::{Kind, Wait};
 pub use object_gauges::{ObjectGauges, ObjectSeries};

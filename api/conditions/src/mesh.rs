@@ -8,7 +8,7 @@ mod progress;
 mod settings;
 mod silence;
 
-use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, node_status};
+use clustermesh_rpc::v1::{MeshStatusResponse, NodeStatus, node_status};
 
 use crate::catalogue::mesh::{
     AGENT_DISCONNECTED, DRILL, EVACUATED, NO_QUORUM, NODE_DEAD, NODE_UNREACHABLE, SERVICE_STRANDED,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::v1::{AgentStatusResponse, BgpSession, LinkReport, PathStatus, Problem};
+use clustermesh_rpc::v1::{AgentStatusResponse, BgpSession, LinkReport, PathStatus, Problem};
 
 use crate::catalogue::agent::{MTU_BLACK_HOLE, SESSION_LOST, SESSION_MISMATCH, SESSION_REFUSED};
 use crate::catalogue::features::{BGP_SESSION_DEGRADED, BGP_SESSION_DOWN};

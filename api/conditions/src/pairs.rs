@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::roster::Roster;
-use clustermesh_api::v1::pair_end::State;
-use clustermesh_api::v1::{
+use clustermesh_rpc::v1::pair_end::State;
+use clustermesh_rpc::v1::{
     ClusterPairs, MeshStatusResponse, PairEnd, PairsResponse, node_status, peer_status,
 };
 use serde::Serialize;

@@ -1,6 +1,6 @@
 //! Conditions of the servers. The commands raise some of them too, because a plain store has no status of a mesh.
 
-use clustermesh_api::v1::MeshStatusResponse;
+use clustermesh_rpc::v1::MeshStatusResponse;
 
 use crate::Condition;
 use crate::catalogue::mesh::{
@@ -77,7 +77,7 @@ pub fn add_own(list: &mut Vec<Condition>, mut own: Vec<Condition>) {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::NodeStatus;
+    use clustermesh_rpc::v1::NodeStatus;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use anyhow::{Result, ensure};
-use clustermesh_api::v1::{DrillReport, DrillStatus, MeshStatusResponse, PeerStatus};
+use clustermesh_rpc::v1::{DrillReport, DrillStatus, MeshStatusResponse, PeerStatus};
 use serde_json::json;
 
 use crate::{

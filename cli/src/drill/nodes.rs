@@ -4,12 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use clustermesh_api::{
-    keys::Kind,
-    records::Node,
-    v1::{MeshStatusResponse, NodeStatus, node_status},
-};
+use clustermesh_api::{keys::Kind, records::Node};
 use clustermesh_client::Client;
+use clustermesh_rpc::v1::{MeshStatusResponse, NodeStatus, node_status};
 
 use crate::{drill_notice::some_of, output, vm::parse_label};
 
@@ -105,7 +102,7 @@ fn obstacle(record: &Node, status: Option<&NodeStatus>) -> Option<&'static str> 
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{ReachabilityReport, SourceRevision};
+    use clustermesh_rpc::v1::{ReachabilityReport, SourceRevision};
 
     use super::*;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use clustermesh_api::v1::agent_client::AgentClient;
-use clustermesh_api::v1::{EncryptionStatusRequest, EncryptionStatusResponse, RotateKeysRequest};
+use clustermesh_rpc::v1::agent_client::AgentClient;
+use clustermesh_rpc::v1::{EncryptionStatusRequest, EncryptionStatusResponse, RotateKeysRequest};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
@@ -151,7 +151,7 @@ fn progress(status: &EncryptionStatusResponse, epoch: u32) -> Progress {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{WireguardDevice, WireguardPeerStatus};
+    use clustermesh_rpc::v1::{WireguardDevice, WireguardPeerStatus};
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Error, Result, bail};
 use clustermesh_api::hubble::flow::{FlowFilter, Verdict};
 use clustermesh_api::limits::MAX_TRAFFIC_MINUTES;
-use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, Requests};
 use clustermesh_client::Client;
+use clustermesh_rpc::v1::{ClusterTraffic, FlowEnd, FlowPair, Requests};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

@@ -3,8 +3,8 @@
 use anyhow::Result;
 use clustermesh_api::keys::STORED_SERVICES_PREFIX;
 use clustermesh_api::manifest::StoredService;
-use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
+use clustermesh_rpc::v1::MeshStatusResponse;
 
 use super::{Row, ServiceRow, client_list, prefixes, read};
 use crate::evacuate;

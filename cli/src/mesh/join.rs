@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Args;
 use clustermesh_api::roster::{MeshToken, Roster};
-use clustermesh_api::v1::node_status::State as NodeState;
-use clustermesh_api::v1::peer_status::State;
-use clustermesh_api::v1::{JoinMeshRequest, MeshStatusResponse, RosterStatus};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_conditions::mesh::PeerPath;
+use clustermesh_rpc::v1::node_status::State as NodeState;
+use clustermesh_rpc::v1::peer_status::State;
+use clustermesh_rpc::v1::{JoinMeshRequest, MeshStatusResponse, RosterStatus};
 use serde::Serialize;
 use tokio::time::sleep;
 use tonic::Code;
@@ -307,7 +307,7 @@ fn obstacle(status: &MeshStatusResponse, name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{
+    use clustermesh_rpc::v1::{
         GroupLink, NodeStatus, PeerStatus, ReachabilityReport, RosterMember,
     };
 

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use clustermesh_api::roster::{Relation, Roster};
-use clustermesh_api::v1::roster_status::State;
-use clustermesh_api::v1::{ClusterInvitation, RosterMember, RosterStatus};
+use clustermesh_rpc::v1::roster_status::State;
+use clustermesh_rpc::v1::{ClusterInvitation, RosterMember, RosterStatus};
 use serde_json::{Value, json};
 
 use crate::global::Output;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
-use clustermesh_api::v1::PeerStatus;
 use clustermesh_kubernetes_admin::connect::{Connected, PodAddresses, PodRanges};
+use clustermesh_rpc::v1::PeerStatus;
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 

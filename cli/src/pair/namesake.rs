@@ -1,10 +1,10 @@
 //! Guards a known peer against another cluster of the same name, as in a blue-green change.
 
 use anyhow::{Context as _, Result, bail};
-use clustermesh_api::v1::MeshStatusResponse;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_conditions::mesh::PeerPath;
 use clustermesh_kubernetes_admin::access::Installation;
+use clustermesh_rpc::v1::MeshStatusResponse;
+use clustermesh_rpc::v1::peer_status::State;
 use tokio::time::timeout;
 
 use super::{ANSWER_TIMEOUT, client_of, name_of};
@@ -56,7 +56,7 @@ fn sign_of_life(status: &MeshStatusResponse, name: &str) -> Option<&'static str>
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{NodeStatus, PeerStatus, ReachabilityReport};
+    use clustermesh_rpc::v1::{NodeStatus, PeerStatus, ReachabilityReport};
 
     use super::*;
 

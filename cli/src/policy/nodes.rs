@@ -5,12 +5,12 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use clustermesh_api::keys::CACHE_PREFIX;
-use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_api::{IdentitySplit, Kind};
 use clustermesh_client::Client;
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::policy::{ObservedConnection, PolicyNode};
+use clustermesh_rpc::v1::MeshStatusResponse;
 
 use super::RECORDS_MAX;
 

@@ -7,8 +7,8 @@ use clap::Args;
 use clustermesh_api::Kind;
 use clustermesh_api::manifest::{ActiveClusterSpec, Decision, ManifestKind, StoredService};
 use clustermesh_api::records::ClusterService;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::Client;
+use clustermesh_rpc::v1::peer_status::State;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

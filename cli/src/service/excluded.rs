@@ -4,8 +4,8 @@ use anyhow::Result;
 use clustermesh_api::Kind;
 use clustermesh_api::manifest::{ManifestKind, ServiceImportPolicyManifest, ServiceManifest};
 use clustermesh_api::records::{ClusterService, EndpointSlice};
-use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
+use clustermesh_rpc::v1::MeshStatusResponse;
 use serde::Serialize;
 
 use super::{MAX_SLICES, slices};

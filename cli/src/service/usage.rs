@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use clustermesh_api::v1::MeshStatusResponse;
-use clustermesh_api::v1::node_status::State;
 use clustermesh_client::Client;
 use clustermesh_node_core::diagnosis::{Backends, ServiceUse};
+use clustermesh_rpc::v1::MeshStatusResponse;
+use clustermesh_rpc::v1::node_status::State;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

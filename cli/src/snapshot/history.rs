@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clustermesh_api::v1::{HistoryCategory as Category, HistoryRequest};
 use clustermesh_client::Client;
 use clustermesh_history::backup::Archive;
+use clustermesh_rpc::v1::{HistoryCategory as Category, HistoryRequest};
 use tokio::time::timeout;
 
 use crate::output;

@@ -1,9 +1,9 @@
 //! The pairs among this cluster and its peers, for `status` and the UI.
 
-use clustermesh_api::v1::ClusterPairs;
 use clustermesh_client::Client;
 use clustermesh_conditions::mesh::some_of;
 use clustermesh_conditions::pairs::{Health, Pair, grouped, merged};
+use clustermesh_rpc::v1::ClusterPairs;
 use serde::Serialize;
 
 use crate::output::{Table, printable};
@@ -126,9 +126,9 @@ fn group_rows<'a>(pairs: &[Pair<'a>]) -> (Vec<Row<'a>>, usize) {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::PairEnd;
-    use clustermesh_api::v1::pair_end::State;
     use clustermesh_conditions::pairs::bare;
+    use clustermesh_rpc::v1::PairEnd;
+    use clustermesh_rpc::v1::pair_end::State;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use clustermesh_api::v1::WaitProgress;
 use clustermesh_client::{Client, Messages};
 use clustermesh_conditions::mesh::some_of;
+use clustermesh_rpc::v1::WaitProgress;
 use tokio::time::{Instant, timeout};
 
 use crate::output;
@@ -113,7 +113,7 @@ fn laggards(progress: Option<&WaitProgress>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{Laggard, SourceRevision};
+    use clustermesh_rpc::v1::{Laggard, SourceRevision};
 
     use super::*;
 

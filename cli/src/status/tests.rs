@@ -1,4 +1,4 @@
-use clustermesh_api::v1::{EncryptionReport, PolicyReport, SourceRevision};
+use clustermesh_rpc::v1::{EncryptionReport, PolicyReport, SourceRevision};
 
 use super::*;
 

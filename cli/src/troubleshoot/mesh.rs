@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::records::ClusterConfig;
-use clustermesh_api::v1::{AgentStatusResponse, MeshStatusResponse};
 use clustermesh_conditions::catalogue::mesh::{
     ENCRYPTION_MIXED, PEER_NODES_DEAD, SERVICE_STRANDED,
 };
@@ -11,6 +10,7 @@ use clustermesh_conditions::catalogue::{commands, kind_of};
 use clustermesh_conditions::causes::{Group, similar};
 use clustermesh_conditions::mesh::PeerPath;
 use clustermesh_conditions::{Condition, node_state};
+use clustermesh_rpc::v1::{AgentStatusResponse, MeshStatusResponse};
 
 use super::judge::Check;
 
@@ -166,11 +166,11 @@ pub fn paths(status: &AgentStatusResponse, peer: Option<&str>) -> Vec<Check> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{NodeStatus, PathStatus, PeerStatus, node_status, peer_status};
     use clustermesh_conditions::catalogue::in_force::{MAP_FULL, TRACING_FAILS};
     use clustermesh_conditions::catalogue::wireguard::WIREGUARD_FAILS;
     use clustermesh_conditions::{mesh, servers};
     use clustermesh_process::release::numbers;
+    use clustermesh_rpc::v1::{NodeStatus, PathStatus, PeerStatus, node_status, peer_status};
 
     use super::*;
 
@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn a_peer_that_cannot_be_reached_comes_with_the_key_to_mend() {
         let mut untrusted = status();
-        untrusted.peers[1].set_failure(clustermesh_api::v1::ConnectionFailure::UnknownIssuer);
+        untrusted.peers[1].set_failure(clustermesh_rpc::v1::ConnectionFailure::UnknownIssuer);
         let checks = judge(&untrusted, None);
         let wrong: Vec<&Check> = checks.iter().filter(|check| !check.ok).collect();
         let [north] = wrong[..] else {
@@ -299,7 +299,7 @@ mod tests {
         let mut status = status();
         status.peers[0].nodes = 2;
         let report = status.nodes[0].reachability.get_or_insert_default();
-        report.dead.push(clustermesh_api::v1::DeadNodes {
+        report.dead.push(clustermesh_rpc::v1::DeadNodes {
             cluster: "west".to_owned(),
             nodes: Vec::new(),
             dead_total: 2,
@@ -323,7 +323,7 @@ mod tests {
             });
             let report = status.nodes[0].reachability.get_or_insert_default();
             report.services_without_others = vec!["shop/web".to_owned(); services];
-            report.dead.push(clustermesh_api::v1::DeadNodes {
+            report.dead.push(clustermesh_rpc::v1::DeadNodes {
                 cluster: "east".to_owned(),
                 nodes: vec!["w2".to_owned()],
                 dead_total: 1,

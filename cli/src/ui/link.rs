@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use clustermesh_api::v1::node_status::State;
-use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, PathReport};
+use clustermesh_rpc::v1::node_status::State;
+use clustermesh_rpc::v1::{MeshStatusResponse, NodeStatus, PathReport};
 use serde::Serialize;
 
 /// The pairs of nodes that use WireGuard.
@@ -154,7 +154,7 @@ impl Member<'_> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{EncryptionReport, LinkReport, PeerStatus, SendingReport};
+    use clustermesh_rpc::v1::{EncryptionReport, LinkReport, PeerStatus, SendingReport};
 
     use super::*;
     use crate::fixtures::{observer, status};

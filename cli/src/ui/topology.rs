@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::names::NAME_LABELS;
-use clustermesh_api::v1::{Machine, MeshStatusResponse, machine};
 use clustermesh_conditions::catalogue::mesh::{AGENT_DISCONNECTED, NODE_DEAD};
 use clustermesh_conditions::catalogue::store_copy::VM_NOT_RETURNED;
 use clustermesh_conditions::{Condition, Conditions, Verdict};
+use clustermesh_rpc::v1::{Machine, MeshStatusResponse, machine};
 use serde::Serialize;
 
 use super::link::{Link, Member};
@@ -208,9 +208,9 @@ fn mark(places: &mut [Place<'_>], entries: &[Condition]) {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{PeerStatus, node_status};
     use clustermesh_conditions::catalogue::mesh::{EVACUATED, PEER_CUT_OFF, SERVICE_UNUSABLE};
     use clustermesh_conditions::list::merged;
+    use clustermesh_rpc::v1::{PeerStatus, node_status};
 
     use super::*;
     use crate::fixtures::{observer, status};

@@ -7,7 +7,7 @@ use clustermesh_api::hubble::flow::{Endpoint, Flow, Verdict};
 use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble::observer::get_flows_response::ResponseTypes;
 use clustermesh_api::manifest::StoredService;
-use clustermesh_api::v1::{FlowPair, Requests};
+use clustermesh_rpc::v1::{FlowPair, Requests};
 use serde_json::{Value, json};
 
 use crate::flows::{described, ports, summary};
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn ports_of_one_pair_are_one_line_of_the_servers_map() {
-        use clustermesh_api::v1::FlowEnd;
+        use clustermesh_rpc::v1::FlowEnd;
 
         let end = |name: &str| {
             Some(FlowEnd {

@@ -10,13 +10,13 @@ use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{CACHE_PREFIX, prefix_end};
 use clustermesh_api::manifest::{EXPORT_ANNOTATION, ManifestKind, StoredService};
 use clustermesh_api::records::{ClusterConfig, Node};
-use clustermesh_api::v1::{MeshStatusResponse, machine};
 use clustermesh_api::{IdentitySplit, Kind, RecordKey};
 use clustermesh_client::Client;
 use clustermesh_kubernetes_admin::access::Installation;
 use clustermesh_kubernetes_admin::settings;
 use clustermesh_node_core::policy::{PolicyRecords, PolicyRef};
 use clustermesh_process::release::is_too_old;
+use clustermesh_rpc::v1::{MeshStatusResponse, machine};
 
 use crate::{explain, policy};
 

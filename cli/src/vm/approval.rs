@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result};
 use clap::Args;
 use clustermesh_api::manifest::DEFAULT_NAMESPACE;
-use clustermesh_api::v1::{
+use clustermesh_rpc::v1::{
     ApproveMachineRequest, DenyMachineRequest, JoinRequest, ListRequestsResponse, join_request,
 };
 use serde_json::{Value, json};

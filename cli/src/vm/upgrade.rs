@@ -4,9 +4,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use clustermesh_api::v1::{Machine, UpgradeMachinesRequest, UpgradeMachinesResponse};
 use clustermesh_client::Client;
 use clustermesh_process::clock::since_epoch;
+use clustermesh_rpc::v1::{Machine, UpgradeMachinesRequest, UpgradeMachinesResponse};
 use serde_json::json;
 
 use crate::global::Output;

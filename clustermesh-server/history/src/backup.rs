@@ -9,8 +9,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use clustermesh_api::v1::{HistoryCategory as Category, HistoryGap, HistoryResponse};
 use clustermesh_process::files;
+use clustermesh_rpc::v1::{HistoryCategory as Category, HistoryGap, HistoryResponse};
 use prost::Message as _;
 
 use crate::gaps;

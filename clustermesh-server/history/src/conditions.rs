@@ -7,8 +7,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use clustermesh_api::v1::{Conditions, PeerStatus, peer_status::State};
 use clustermesh_mesh::{Reader, Txn};
+use clustermesh_rpc::v1::{Conditions, PeerStatus, peer_status::State};
 use serde_json::{Value, json};
 
 use crate::diff::clean;
@@ -138,8 +138,8 @@ fn of_peer(old: Option<Value>, peer: &PeerStatus) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{Condition, HistoryEntry};
     use clustermesh_mesh::MapReader;
+    use clustermesh_rpc::v1::{Condition, HistoryEntry};
 
     use super::*;
     use crate::describe::of_key;

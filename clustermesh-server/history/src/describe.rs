@@ -4,8 +4,8 @@ use clustermesh_api::RecordKey;
 use clustermesh_api::keys::{SECRETS_PREFIX, SESSIONS_PREFIX};
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::records::EXCLUDED_LABEL;
-use clustermesh_api::v1::{HistoryCategory as Category, HistoryEntry};
 use clustermesh_core::pb::{auth_change::Change, proposal::Command};
+use clustermesh_rpc::v1::{HistoryCategory as Category, HistoryEntry};
 use serde_json::{Value, json};
 
 use crate::conditions;

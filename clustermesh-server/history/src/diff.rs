@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use clustermesh_api::v1::FieldChange;
 use clustermesh_process::redact::{self, LEFT_OUT};
+use clustermesh_rpc::v1::FieldChange;
 use serde_json::Value;
 
 const DIFF_BYTES_MAX: usize = 16 << 10;

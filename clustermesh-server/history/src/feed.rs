@@ -1,9 +1,9 @@
 //! The queue between apply and the journal. It shares the values with the store, and parses none.
 
 use clustermesh_api::keys::{STORED_SERVICES_PREFIX, WORKLOADS_PREFIX};
-use clustermesh_api::v1::{HistoryEntry, HistoryGap};
 use clustermesh_core::pb::{Author, Batch, Proposal};
 use clustermesh_core::{Applied, State, Version};
+use clustermesh_rpc::v1::{HistoryEntry, HistoryGap};
 
 use crate::describe::{self, Sides};
 use crate::gaps::{self, CATEGORIES};

@@ -1,6 +1,6 @@
 //! The times for which entries may be missing. A merge may widen a gap, but never hides one.
 
-use clustermesh_api::v1::{HistoryCategory as Category, HistoryGap};
+use clustermesh_rpc::v1::{HistoryCategory as Category, HistoryGap};
 
 pub(crate) const CATEGORIES: [Category; 4] = [
     Category::Changes,

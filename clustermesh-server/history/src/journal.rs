@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
-use clustermesh_api::v1::{HistoryCategory as Category, HistoryEntry, HistoryGap, HistoryResponse};
 use clustermesh_process::{LastFault, files};
+use clustermesh_rpc::v1::{HistoryCategory as Category, HistoryEntry, HistoryGap, HistoryResponse};
 use prost::Message as _;
 use tracing::warn;
 

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, thread};
 
-use clustermesh_api::v1::HistoryEntry;
+use clustermesh_rpc::v1::HistoryEntry;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 

@@ -8,8 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use clustermesh_api::v1::PeerStatus;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_kubernetes_admin::certificates::{Pair, check_pair, connection_key, origin};
 use clustermesh_kubernetes_admin::cluster::{self, CONFIG, Said as _, facts, reason, write_peer};
@@ -22,6 +20,8 @@ use clustermesh_kubernetes_core::multicluster::api::MANAGER;
 use clustermesh_kubernetes_core::note::Note;
 use clustermesh_kubernetes_core::peers::{Facts, Peer};
 use clustermesh_process::{ClientTls, LastFault};
+use clustermesh_rpc::v1::PeerStatus;
+use clustermesh_rpc::v1::peer_status::State;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;

@@ -15,7 +15,6 @@ use clustermesh_api::manifest::{
     ManifestKind, StoredLoadBalancerIp,
 };
 use clustermesh_api::records::Node;
-use clustermesh_api::v1::ApplyRequest;
 use clustermesh_client::ClientError;
 use clustermesh_kubernetes_admin::cluster::{FIRST_PAUSE, NODE_MARK};
 use clustermesh_kubernetes_core::load_balancer::Status;
@@ -24,6 +23,7 @@ use clustermesh_kubernetes_core::objects::connectors::Front;
 use clustermesh_kubernetes_core::objects::{Difference, Key, Objects, Validity};
 use clustermesh_kubernetes_core::translate::{OWNER, Served};
 use clustermesh_process::{Backoff, LastFault, ReadyToken, metrics};
+use clustermesh_rpc::v1::ApplyRequest;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{mpsc, watch};

@@ -11,12 +11,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clustermesh_api::manifest::{CloudNodeStatus, CloudPhase, StoredCloudNode};
-use clustermesh_api::v1::{DeadNodes, MeshStatusResponse, NodeStatus, ReachabilityReport};
 use clustermesh_cloud::{Assigned, Error, ErrorKind, Interface, Machine, overlaps};
 use clustermesh_kubernetes::cloud::plan::{
     Action, Answer, Call, FLOATING_GRACE_MS, LATE_MS, Planner, Ranges, Write,
 };
 use clustermesh_kubernetes::cloud::world::{KubeNode, Member, RELEASE_LABEL, World};
+use clustermesh_rpc::v1::{DeadNodes, MeshStatusResponse, NodeStatus, ReachabilityReport};
 use ipnetwork::IpNetwork;
 use proptest::prelude::*;
 use serde_json::json;

@@ -15,8 +15,8 @@ use clustermesh_api::manifest::{
     ManifestKind, ServiceManifest, StoredActiveCluster, StoredService,
 };
 use clustermesh_api::records::ClusterService;
-use clustermesh_api::v1::ObjectOutcome;
-use clustermesh_api::v1::object_outcome::Action;
+use clustermesh_rpc::v1::ObjectOutcome;
+use clustermesh_rpc::v1::object_outcome::Action;
 
 use crate::allocate::Plan;
 use crate::draft::{Draft, store};

@@ -1,7 +1,7 @@
 //! The last report of each machine about the program of its agent. Agents do not read these records.
 
 use bytes::Bytes;
-use clustermesh_api::v1::Hello;
+use clustermesh_rpc::v1::Hello;
 use serde::{Deserialize, Serialize};
 
 use crate::draft::Draft;
@@ -10,7 +10,7 @@ use crate::reader::Reader;
 /// Longer texts of a machine are cut.
 const TEXT_CHARS_MAX: usize = 400;
 
-/// See [`clustermesh_api::v1::AgentProgram`].
+/// See [`clustermesh_rpc::v1::AgentProgram`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Program {

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::manifest::Manifest;
 use clustermesh_api::records::Node;
-use clustermesh_api::v1::PeerStatus;
 use clustermesh_api::{Record, RecordKey};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::PEER_OUTDATED;
 use clustermesh_conditions::mesh::some_of;
+use clustermesh_rpc::v1::PeerStatus;
 
 use crate::keys;
 use crate::manifests::{ApplyError, object_name};
@@ -132,7 +132,7 @@ impl OutdatedPeers {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use clustermesh_api::v1::Hello;
+    use clustermesh_rpc::v1::Hello;
 
     use super::*;
     use crate::claims::plan_hello_from;

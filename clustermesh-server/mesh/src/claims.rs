@@ -12,7 +12,7 @@ mod wireguard;
 use std::net::IpAddr;
 
 use clustermesh_api::address::{AddressError, parse_address};
-use clustermesh_api::v1::refused::Reason;
+use clustermesh_rpc::v1::refused::Reason;
 use ipnetwork::IpNetwork;
 
 use crate::allocate::AllocateError;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use clustermesh_api::manifest::{
     CloudNodeManifest, CloudNodeStatus, CloudPhase, KIND_CLOUD_NODE, ManifestKind, StoredCloudNode,
 };
-use clustermesh_api::v1::{Hello, ObjectOutcome};
+use clustermesh_rpc::v1::{Hello, ObjectOutcome};
 use ipnetwork::IpNetwork;
 
 use crate::address::covers;
@@ -134,7 +134,7 @@ pub(crate) fn check_hello(
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::ObjectRef;
+    use clustermesh_rpc::v1::ObjectRef;
     use serde_json::{Value, json};
 
     use crate::claims::plan_hello_from;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clustermesh_api::keys::Kind;
-use clustermesh_api::v1::object_outcome::Action;
+use clustermesh_rpc::v1::object_outcome::Action;
 
 use crate::block_index::BlockIndex;
 use crate::identity_usage::IdentityUsage;

@@ -4,7 +4,7 @@ use clustermesh_api::keys::RecordKey;
 use clustermesh_api::manifest::{
     DrillManifest, DrillStatus, KIND_DRILL, ManifestKind, StoredDrill,
 };
-use clustermesh_api::v1::ObjectOutcome;
+use clustermesh_rpc::v1::ObjectOutcome;
 
 use crate::allocate::Plan;
 use crate::draft::{Draft, store};

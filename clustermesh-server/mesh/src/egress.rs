@@ -20,8 +20,8 @@ use clustermesh_api::manifest::{
     StoredEgressGatewayPolicy,
 };
 use clustermesh_api::records::{HOST_NAME_LABEL, Node};
-use clustermesh_api::v1::ObjectOutcome;
-use clustermesh_api::v1::object_outcome::Action;
+use clustermesh_rpc::v1::ObjectOutcome;
+use clustermesh_rpc::v1::object_outcome::Action;
 use ipnetwork::IpNetwork;
 
 use crate::address::Family;

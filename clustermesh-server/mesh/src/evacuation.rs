@@ -14,11 +14,11 @@ use clustermesh_api::manifest::{
     StoredService,
 };
 use clustermesh_api::records::{ClusterConfig, ClusterService, EndpointSlice};
-use clustermesh_api::v1::ObjectOutcome;
-use clustermesh_api::v1::object_outcome::Action;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::DRAIN_IGNORED;
 use clustermesh_conditions::mesh::some_of;
+use clustermesh_rpc::v1::ObjectOutcome;
+use clustermesh_rpc::v1::object_outcome::Action;
 
 use crate::draft::Draft;
 use crate::keys;
@@ -315,7 +315,7 @@ mod tests {
 
     use clustermesh_api::manifest::GLOBAL_ANNOTATION;
     use clustermesh_api::records::ServicePortNumber;
-    use clustermesh_api::v1::ObjectRef;
+    use clustermesh_rpc::v1::ObjectRef;
 
     use super::*;
     use crate::manifests::{ApplyError, plan_apply, plan_delete};

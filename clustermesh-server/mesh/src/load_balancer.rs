@@ -11,7 +11,7 @@ use clustermesh_api::manifest::{
     KIND_LOAD_BALANCER_POOL, LoadBalancerIpManifest, LoadBalancerIpSpec, LoadBalancerPoolManifest,
     Manifest, ManifestKind, Metadata, ServiceManifest, StoredLoadBalancerIp, StoredService,
 };
-use clustermesh_api::v1::ObjectOutcome;
+use clustermesh_rpc::v1::ObjectOutcome;
 
 use crate::address::Family;
 use crate::draft::{Draft, store};

@@ -11,8 +11,8 @@ use clustermesh_api::manifest::{
     WorkloadStatus,
 };
 use clustermesh_api::records::{IdentityError, IpIdentityPair};
-use clustermesh_api::v1::object_outcome::Action;
-use clustermesh_api::v1::{ObjectOutcome, ObjectRef};
+use clustermesh_rpc::v1::object_outcome::Action;
+use clustermesh_rpc::v1::{ObjectOutcome, ObjectRef};
 
 use crate::allocate::{
     AllocateError, Plan, VirtualAddressRequest, identity, release_virtual_addresses, reserved,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clustermesh_api::v1::{AgentUpgrade, Machine, UpgradeMachinesRequest, UpgradeMachinesResponse};
+use clustermesh_rpc::v1::{AgentUpgrade, Machine, UpgradeMachinesRequest, UpgradeMachinesResponse};
 use serde::{Deserialize, Serialize};
 
 use crate::agent_programs::{self, Program};

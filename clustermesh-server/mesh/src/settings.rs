@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::IdentitySplit;
-use clustermesh_api::v1::Hello;
 use clustermesh_api::validate::{ClusterError, check_cluster};
+use clustermesh_rpc::v1::Hello;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use clustermesh_api::records::SessionState;
-use clustermesh_api::v1::{
+use clustermesh_rpc::v1::{
     EndpointReadiness, Hello, PortReadiness, ReportReadiness, UpsertEndpoint,
 };
 
@@ -94,7 +94,7 @@ impl Lab {
         }
     }
 
-    pub(crate) fn apply(&mut self, manifests: &[Bytes]) -> Vec<clustermesh_api::v1::ObjectOutcome> {
+    pub(crate) fn apply(&mut self, manifests: &[Bytes]) -> Vec<clustermesh_rpc::v1::ObjectOutcome> {
         let plan = plan_apply(&self.reader, &self.settings, manifests, self.now_unix_ms).unwrap();
         commit(&mut self.reader, plan)
     }

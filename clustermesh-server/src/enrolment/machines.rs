@@ -7,15 +7,6 @@ use clustermesh_api::keys::{RecordKey, Tree};
 use clustermesh_api::manifest::{DEFAULT_NAMESPACE, ManifestKind, StoredWorkload};
 use clustermesh_api::names::check_dns_label;
 use clustermesh_api::records::{AddressType, Node, Session, SessionState};
-use clustermesh_api::v1::machine::State;
-use clustermesh_api::v1::machines_server::Machines;
-use clustermesh_api::v1::{
-    ApproveMachineRequest, ApproveMachineResponse, CreateTokenRequest, CreateTokenResponse,
-    DenyMachineRequest, DenyMachineResponse, JoinRequest, ListMachinesRequest,
-    ListMachinesResponse, ListRequestsRequest, ListRequestsResponse, ListTokensRequest,
-    ListTokensResponse, Machine, RevokeMachineRequest, RevokeMachineResponse, RevokeTokenRequest,
-    RevokeTokenResponse, Token, UpgradeMachinesRequest, UpgradeMachinesResponse, join_request,
-};
 use clustermesh_client::JoinToken;
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::Reader;
@@ -27,6 +18,15 @@ use clustermesh_mesh::enrolment::{
 };
 use clustermesh_mesh::rollout::{self, Batch, Offer, RolloutError};
 use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority, key_sha256};
+use clustermesh_rpc::v1::machine::State;
+use clustermesh_rpc::v1::machines_server::Machines;
+use clustermesh_rpc::v1::{
+    ApproveMachineRequest, ApproveMachineResponse, CreateTokenRequest, CreateTokenResponse,
+    DenyMachineRequest, DenyMachineResponse, JoinRequest, ListMachinesRequest,
+    ListMachinesResponse, ListRequestsRequest, ListRequestsResponse, ListTokensRequest,
+    ListTokensResponse, Machine, RevokeMachineRequest, RevokeMachineResponse, RevokeTokenRequest,
+    RevokeTokenResponse, Token, UpgradeMachinesRequest, UpgradeMachinesResponse, join_request,
+};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use sha2::{Digest, Sha256};

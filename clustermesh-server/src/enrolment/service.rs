@@ -5,9 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use clustermesh_api::names::check_dns_subdomain;
-use clustermesh_api::v1::enrol_request::Proof;
-use clustermesh_api::v1::enrolment_server::Enrolment;
-use clustermesh_api::v1::{EnrolRequest, EnrolResponse, RenewRequest};
 use clustermesh_ca::{Certificate, Profile, Request as SigningRequest, Subject};
 use clustermesh_client::JoinToken;
 use clustermesh_mesh::Reader;
@@ -19,6 +16,9 @@ use clustermesh_mesh::enrolment::{
 use clustermesh_mesh::services::CONNECTOR_LABEL;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::permits::Permits;
+use clustermesh_rpc::v1::enrol_request::Proof;
+use clustermesh_rpc::v1::enrolment_server::Enrolment;
+use clustermesh_rpc::v1::{EnrolRequest, EnrolResponse, RenewRequest};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use clustermesh_api::v1::{HistoryGap, HistoryRequest};
 use clustermesh_client::{Client, ClientConfig, TlsPaths};
 use clustermesh_history::common;
 use clustermesh_process::Backoff;
 use clustermesh_process::tick::tick;
+use clustermesh_rpc::v1::{HistoryGap, HistoryRequest};
 use tokio::time::Instant;
 use tracing::debug;
 

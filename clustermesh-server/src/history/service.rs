@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::{HistoryRequest, HistoryResponse, history_server};
 use clustermesh_core::auth::Access;
+use clustermesh_rpc::v1::{HistoryRequest, HistoryResponse, history_server};
 use tonic::{Request, Response, Status};
 
 use super::History;

@@ -12,12 +12,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clustermesh_api::limits::MAX_MANIFESTS_PER_APPLY;
 use clustermesh_api::manifest::Manifest;
-use clustermesh_api::v1::mesh_server::Mesh;
-use clustermesh_api::v1::{
-    ApplyRequest, ApplyResponse, DeleteRequest, DeleteResponse, DenialsRequest, DenialsResponse,
-    MeshStatusRequest, MeshStatusResponse, ObjectOutcome, PairsRequest, PairsResponse,
-    TrafficRequest, TrafficResponse, WaitProgress, WaitRequest,
-};
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::agent_versions::{REQUIREMENTS, check_agents};
 use clustermesh_mesh::allocate::Plan;
@@ -25,6 +19,12 @@ use clustermesh_mesh::manifests::{ApplyError, plan_apply_parsed, plan_delete_ste
 use clustermesh_mesh::{ClusterSettings, Reader, Txn};
 use clustermesh_process::tick::tick;
 use clustermesh_process::{Drain, release};
+use clustermesh_rpc::v1::mesh_server::Mesh;
+use clustermesh_rpc::v1::{
+    ApplyRequest, ApplyResponse, DeleteRequest, DeleteResponse, DenialsRequest, DenialsResponse,
+    MeshStatusRequest, MeshStatusResponse, ObjectOutcome, PairsRequest, PairsResponse,
+    TrafficRequest, TrafficResponse, WaitProgress, WaitRequest,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};

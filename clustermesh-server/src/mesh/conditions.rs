@@ -5,7 +5,6 @@ mod services;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_conditions::catalogue::mesh::SPIFFE_FILES_REFUSED;
 use clustermesh_conditions::list::merged;
 use clustermesh_conditions::mesh::{self, Progress};
@@ -18,6 +17,7 @@ use clustermesh_mesh::peering::{aliases, pools, relay};
 use clustermesh_mesh::unsupported_rules::UnsupportedRules;
 use clustermesh_process::release;
 use clustermesh_process::tick::tick;
+use clustermesh_rpc::v1::MeshStatusResponse;
 use parking_lot::Mutex;
 
 use super::leader_faults::LeaderFaults;

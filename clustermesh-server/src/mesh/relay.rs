@@ -12,7 +12,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::RelayMessage;
 use clustermesh_client::ClientConfig;
 use clustermesh_mesh::enrolment::check_certificate;
 use clustermesh_mesh::peering::enters_wireguard;
@@ -24,6 +23,7 @@ use clustermesh_relay::stream::{
     keep, receive,
 };
 use clustermesh_relay_core::switch::{Party, StreamId};
+use clustermesh_rpc::v1::RelayMessage;
 use futures_util::stream::BoxStream;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;

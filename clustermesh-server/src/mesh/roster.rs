@@ -17,8 +17,8 @@ mod shared;
 
 use std::sync::Arc;
 
-use clustermesh_api::v1::roster_server::RosterServer;
 use clustermesh_process::TaskGroup;
+use clustermesh_rpc::v1::roster_server::RosterServer;
 use tonic::service::RoutesBuilder;
 
 pub use door::Door;

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::v1::{ConnectionFailure, NodeStatus, PeerStatus, node_status, peer_status};
 use clustermesh_client::failure::classify;
 use clustermesh_conditions::handshake::diagnose;
+use clustermesh_rpc::v1::{ConnectionFailure, NodeStatus, PeerStatus, node_status, peer_status};
 use parking_lot::Mutex;
 
 /// An agent tries again well within this time.

@@ -3,11 +3,6 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use clustermesh_api::v1::{
-    CaStatus, DescribeCaRequest, RefreshRequest, RefreshResponse, RevokeHolderRequest,
-    RevokeHolderResponse, RotateCaRequest, TrustVersion, TrustVersionRequest, ca_status,
-    trust_server,
-};
 use clustermesh_ca::{Authority, Bundle};
 use clustermesh_client::trust::read;
 use clustermesh_core::auth::Access;
@@ -16,6 +11,11 @@ use clustermesh_mesh::trust::{
 };
 use clustermesh_process::tls::Expiry;
 use clustermesh_process::tls::strangers::issuing_authority;
+use clustermesh_rpc::v1::{
+    CaStatus, DescribeCaRequest, RefreshRequest, RefreshResponse, RevokeHolderRequest,
+    RevokeHolderResponse, RotateCaRequest, TrustVersion, TrustVersionRequest, ca_status,
+    trust_server,
+};
 use tonic::{Request, Response, Status};
 use tracing::info;
 

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use clustermesh_api::etcd::rpc::DeleteRangeRequest;
 use clustermesh_api::keys::HEARTBEAT_KEY;
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::refused::Reason;
-use clustermesh_api::v1::session_request::Message as Asked;
-use clustermesh_api::v1::session_response::Message as Answer;
-use clustermesh_api::v1::{
+use clustermesh_client::{AgentWatch, Client, ClientError, NodeSession};
+use clustermesh_process::release::OLDEST_MEMBER;
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::refused::Reason;
+use clustermesh_rpc::v1::session_request::Message as Asked;
+use clustermesh_rpc::v1::session_response::Message as Answer;
+use clustermesh_rpc::v1::{
     AgentWatchRequest, DeleteEndpoint, EndpointReadiness, Heartbeat, Hello, ObjectRef,
     PortReadiness, ReportApplied, ReportReadiness, SourceRevision, SyncEndpoints, UpsertEndpoint,
     Welcome, node_status,
 };
-use clustermesh_client::{AgentWatch, Client, ClientError, NodeSession};
-use clustermesh_process::release::OLDEST_MEMBER;
 
 use crate::support::{Cluster, Pki, put, soon, until};
 

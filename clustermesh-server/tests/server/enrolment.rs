@@ -5,19 +5,19 @@ use std::future::ready;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use clustermesh_api::v1::enrol_request::Proof;
-use clustermesh_api::v1::machines_client::MachinesClient;
-use clustermesh_api::v1::session_request::Message as Asked;
-use clustermesh_api::v1::session_response::Message as Answer;
-use clustermesh_api::v1::{
-    CreateTokenRequest, CreateTokenResponse, Heartbeat, Hello, ListMachinesRequest, machine,
-};
 use clustermesh_ca::{Authority, Certificate, Pair};
 use clustermesh_client::enrolment::{EnrolError, Enrolling, Servers, enrol, keep_renewed, renew};
 use clustermesh_client::{Client, ClientConfig, JoinToken, probe_servers};
 use clustermesh_mesh::enrolment::MachineRecord;
 use clustermesh_process::tls::strangers::stranger_config;
 use clustermesh_process::{KnownAuthority, ServerTls, TlsPaths};
+use clustermesh_rpc::v1::enrol_request::Proof;
+use clustermesh_rpc::v1::machines_client::MachinesClient;
+use clustermesh_rpc::v1::session_request::Message as Asked;
+use clustermesh_rpc::v1::session_response::Message as Answer;
+use clustermesh_rpc::v1::{
+    CreateTokenRequest, CreateTokenResponse, Heartbeat, Hello, ListMachinesRequest, machine,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;

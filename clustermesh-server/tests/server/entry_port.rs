@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_client::enrolment::{Enrolling, enrol, renew};
+use clustermesh_rpc::v1::enrol_request::Proof;
 use tonic::Code;
 
 use crate::enrolment::{asking, cluster_with, code, files, token};

@@ -22,9 +22,9 @@ use clustermesh_api::etcd::rpc::kv_client::KvClient;
 use clustermesh_api::etcd::rpc::{
     CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest, request_op,
 };
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::Client;
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::peer_status::State;
 
 use crate::support::{Cluster, Gate, Pki, http_get, put, soon, until};
 
@@ -62,7 +62,7 @@ async fn delete(client: &Client, key: &str) {
     client.delete_range(request).await.unwrap();
 }
 
-async fn until_state(client: &Client, wanted: State) -> clustermesh_api::v1::PeerStatus {
+async fn until_state(client: &Client, wanted: State) -> clustermesh_rpc::v1::PeerStatus {
     soon(&format!("peer {wanted:?}"), async {
         loop {
             let status = client.mesh_status().await.unwrap();

@@ -1,10 +1,10 @@
 //! Checks that pods get certificates by their service-account tokens. The test plays the API server.
 
 use bytes::Bytes;
-use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_client::enrolment::enrol;
 use clustermesh_process::identity::is_machine;
 use clustermesh_process::{CertificateSubject, Organisation, ServerTls};
+use clustermesh_rpc::v1::enrol_request::Proof;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;

@@ -5,11 +5,11 @@ use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use clustermesh_api::v1::enrol_request::Proof;
-use clustermesh_api::v1::{ApproveMachineRequest, DenyMachineRequest, join_request};
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol, key_sha256};
 use clustermesh_process::KnownAuthority;
+use clustermesh_rpc::v1::enrol_request::Proof;
+use clustermesh_rpc::v1::{ApproveMachineRequest, DenyMachineRequest, join_request};
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
 use serde_json::{Value, json};

@@ -1,9 +1,9 @@
 //! Streams that select the pods of other clusters by identity.
 
 use clustermesh_api::limits::MAX_REMOTE_IDENTITIES;
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{AgentWatchRequest, RemoteIdentities};
 use clustermesh_client::AgentWatch;
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::{AgentWatchRequest, RemoteIdentities};
 
 use crate::support::{Cluster, Pki, put, soon};
 

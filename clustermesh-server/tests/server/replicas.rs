@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use clustermesh_api::etcd::rpc::cluster_client::ClusterClient;
 use clustermesh_api::etcd::rpc::kv_client::KvClient;
 use clustermesh_api::etcd::rpc::{MemberListRequest, RangeRequest};
-use clustermesh_api::v1::peer_status::State;
-use clustermesh_api::v1::session_request::Message;
-use clustermesh_api::v1::{
+use clustermesh_client::{Client, ClientConfig};
+use clustermesh_rpc::v1::peer_status::State;
+use clustermesh_rpc::v1::session_request::Message;
+use clustermesh_rpc::v1::{
     NodeStatus, PeerStatus, ReportApplied, SourceRevision, WaitProgress, node_status,
 };
-use clustermesh_client::{Client, ClientConfig};
 
 use crate::agents::{hello, welcome};
 use crate::group::{Group, REPLICAS, Replica};

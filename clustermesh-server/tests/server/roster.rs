@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clustermesh_api::roster::{MeshToken, ROSTER_KEY};
-use clustermesh_api::v1::edit_roster_request::{Edit, Set};
-use clustermesh_api::v1::roster_status::State;
-use clustermesh_api::v1::{
-    InviteClusterRequest, JoinMeshRequest, MemberCard, RedeemRequest, RosterMember, RosterStatus,
-    RotateCaRequest, peer_status,
-};
 use clustermesh_client::roster::admission;
 use clustermesh_client::{Client, ClientError};
 use clustermesh_process::KnownAuthority;
 use clustermesh_process::tls::member_name;
+use clustermesh_rpc::v1::edit_roster_request::{Edit, Set};
+use clustermesh_rpc::v1::roster_status::State;
+use clustermesh_rpc::v1::{
+    InviteClusterRequest, JoinMeshRequest, MemberCard, RedeemRequest, RosterMember, RosterStatus,
+    RotateCaRequest, peer_status,
+};
 use tokio::time::sleep;
 use tonic::Code;
 

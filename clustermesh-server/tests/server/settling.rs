@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::Hello;
-use clustermesh_api::v1::session_response::Message;
 use clustermesh_client::{Client, NodeSession};
+use clustermesh_rpc::v1::Hello;
+use clustermesh_rpc::v1::session_response::Message;
 
 use crate::support::{Cluster, Pki, soon};
 

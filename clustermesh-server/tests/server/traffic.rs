@@ -1,10 +1,10 @@
 //! Sums of flows, and denied calls: agents report them, operators and peers ask for them.
 
-use clustermesh_api::v1::session_request::Message as Asked;
-use clustermesh_api::v1::{
+use clustermesh_client::Client;
+use clustermesh_rpc::v1::session_request::Message as Asked;
+use clustermesh_rpc::v1::{
     ClusterTraffic, Denial, FlowEnd, FlowPair, PolicyReport, ReportApplied, ReportFlows,
 };
-use clustermesh_client::Client;
 
 use crate::agents::{hello, welcome};
 use crate::group::{Group, REPLICAS};

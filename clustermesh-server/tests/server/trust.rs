@@ -3,13 +3,13 @@
 use std::fs;
 use std::time::{Duration, SystemTime};
 
-use clustermesh_api::v1::ca_status::Stage;
-use clustermesh_api::v1::enrol_request::Proof;
-use clustermesh_api::v1::{RevokeHolderRequest, RotateCaRequest};
 use clustermesh_ca::{Authority, Bundle, Certificate};
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol};
 use clustermesh_client::trust::Follower;
 use clustermesh_process::{ClientTls, KnownAuthority, TlsPaths};
+use clustermesh_rpc::v1::ca_status::Stage;
+use clustermesh_rpc::v1::enrol_request::Proof;
+use clustermesh_rpc::v1::{RevokeHolderRequest, RotateCaRequest};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;

@@ -1,8 +1,8 @@
 //! Checks the tunnel to agents. The test plays an agent that echoes.
 
-use clustermesh_api::v1::Hello;
-use clustermesh_api::v1::session_response::Message;
 use clustermesh_client::Client;
+use clustermesh_rpc::v1::Hello;
+use clustermesh_rpc::v1::session_response::Message;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;

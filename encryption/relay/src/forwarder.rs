@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_api::v1::RelayMessage;
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_process::budget::Budget;
 use clustermesh_process::feed::{Change, follow};
@@ -31,6 +30,7 @@ use clustermesh_process::inspect;
 use clustermesh_process::{
     LogFormat, Startup, TaskGroup, Tasks, dial, drain, logging, readiness, shutdown_signal,
 };
+use clustermesh_rpc::v1::RelayMessage;
 use nix::net::if_::if_nametoindex;
 use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};

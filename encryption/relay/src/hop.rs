@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::RelayDatagram;
+use clustermesh_rpc::v1::RelayDatagram;
 
 use crate::stream::Queue;
 use crate::udp::{Flow, Socket};

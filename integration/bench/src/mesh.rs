@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use clustermesh_api::v1::SourceRevision;
 use clustermesh_client::ClientConfig;
 use clustermesh_process::ServerTls;
+use clustermesh_rpc::v1::SourceRevision;
 use nix::unistd::Pid;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

@@ -4,11 +4,6 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clustermesh_api::v1::cni_client::CniClient;
-use clustermesh_api::v1::{
-    CniAddResponse, CniAttachment, CniBandwidth, CniCheckRequest, CniError as WireError,
-    CniGcRequest, CniRequest, CniStatusRequest,
-};
 use clustermesh_client::local::connect;
 use clustermesh_cni_core::cni::{
     AddResult, Call, CniError, Command, Config, Interface, IpConfig, Route, VERSIONS, code, newest,
@@ -19,6 +14,11 @@ use clustermesh_cni_core::locations::{
 };
 use clustermesh_netlink as netlink;
 use clustermesh_process::files::write_durably;
+use clustermesh_rpc::v1::cni_client::CniClient;
+use clustermesh_rpc::v1::{
+    CniAddResponse, CniAttachment, CniBandwidth, CniCheckRequest, CniError as WireError,
+    CniGcRequest, CniRequest, CniStatusRequest,
+};
 use prost::Message as _;
 use tonic::Status;
 

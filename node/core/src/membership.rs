@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use clustermesh_api::v1::Membership;
+use clustermesh_api::facts::Membership;
 use serde::{Deserialize, Serialize};
 
 /// A client takes no more.

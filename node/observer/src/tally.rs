@@ -1,12 +1,12 @@
 //! Aggregates flows by source and destination, for the server.
 
 use clustermesh_api::limits::MAX_FLOW_PAIRS_PER_REPORT;
-use clustermesh_api::v1::{FlowEnd, FlowPair, ReportFlows, Requests};
 use clustermesh_ebpf_abi::{
     Address, DropReason, HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_HEALTH, IDENTITY_HOST,
     IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, VERDICT_AUDITED, VERDICT_DROPPED,
 };
 use clustermesh_node_core::shared::SharedMap;
+use clustermesh_rpc::v1::{FlowEnd, FlowPair, ReportFlows, Requests};
 
 use crate::{ByLabels, End, FastMap, L7, L7Request, Seen, ServicePorts, is_forged};
 use clustermesh_api::names::NAME_LABELS;

@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use clustermesh_api::v1::agent_server::Agent;
-use clustermesh_api::v1::egress_drain_request::Order;
-use clustermesh_api::v1::{
+use clustermesh_ebpf::abi::LAYOUT_VERSION;
+use clustermesh_process::Drain;
+use clustermesh_rpc::v1::agent_server::Agent;
+use clustermesh_rpc::v1::egress_drain_request::Order;
+use clustermesh_rpc::v1::{
     AgentStatusRequest, AgentStatusResponse, BgpRoute, BgpRoutesRequest, EgressDrainRequest,
     EgressDrainResponse, EncryptionProof, EncryptionStatusRequest, EncryptionStatusResponse, Flow,
     FlowsRequest, LocalEndpoint, RotateKeysRequest, RotateKeysResponse, TrafficCounter,
     VerifyEncryptionRequest,
 };
-use clustermesh_ebpf::abi::LAYOUT_VERSION;
-use clustermesh_process::Drain;
 use futures_util::stream::{self, BoxStream};
 use tonic::{Request, Response, Status};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use clustermesh_api::v1::agent_server::AgentServer;
-use clustermesh_api::v1::cni_server::CniServer;
 use clustermesh_process::{Drain, Listener};
+use clustermesh_rpc::v1::agent_server::AgentServer;
+use clustermesh_rpc::v1::cni_server::CniServer;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tonic::service::Routes;

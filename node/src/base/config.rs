@@ -9,7 +9,6 @@ use clustermesh_api::limits::{
     SESSION_TTL_DEFAULT_SECONDS, SESSION_TTL_MAX_SECONDS, SESSION_TTL_MIN_SECONDS,
 };
 use clustermesh_api::names::{check_cluster_name, check_dns_subdomain};
-use clustermesh_api::v1::SendingReport;
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_ebpf::abi::TUNNEL_PORT;
 use clustermesh_node_core::endpoints::locations::{
@@ -18,6 +17,7 @@ use clustermesh_node_core::endpoints::locations::{
 use clustermesh_node_core::endpoints::readiness::{INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN};
 use clustermesh_node_core::health::reachability;
 use clustermesh_node_core::host_routes::{ENTRIES_MAX, RouteSettings};
+use clustermesh_rpc::v1::SendingReport;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use toml::de::{DeTable, Deserializer};

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use anyhow::Context as _;
-use clustermesh_api::v1::session_request::Message;
-use clustermesh_api::v1::{AgentStatusResponse, CniDns, Condition, Hello, ReportApplied};
 use clustermesh_node_core::endpoints::cni::CniError;
 use clustermesh_node_core::lb::external::HostPort;
 use clustermesh_node_core::records::WorkloadName;
 use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::session_request::Message;
+use clustermesh_rpc::v1::{AgentStatusResponse, CniDns, Condition, Hello, ReportApplied};
 
 use super::inputs::Topic;
 use crate::base::state::StoredEndpoint;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use clustermesh_api::v1::SourceRevision;
 use clustermesh_node_core::progress::{Pass, Tracker, Vector};
+use clustermesh_rpc::v1::SourceRevision;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use clustermesh_api::v1::Membership;
 use clustermesh_conditions::Condition;
 use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_node_core::health::reachability::rest::ActiveNodes;
 use clustermesh_node_core::policy::Interest;
 use clustermesh_process::Startup;
+use clustermesh_rpc::v1::Membership;
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clustermesh_api::v1::CniRequest;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::agent::{CHAINING_INCOMPLETE, CHAINING_UNPROVEN};
 use clustermesh_node_core::endpoints::chain::{
@@ -20,6 +19,7 @@ use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::records::WorkloadName;
 use clustermesh_process::Drain;
 use clustermesh_process::files::install;
+use clustermesh_rpc::v1::CniRequest;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tokio::task::block_in_place;

@@ -5,15 +5,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::cni_server::Cni;
-use clustermesh_api::v1::{
+use clustermesh_node_core::endpoints::cni::{CniError, code, host_ports};
+use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam, IpamError};
+use clustermesh_node_core::records::WorkloadName;
+use clustermesh_rpc::v1::cni_server::Cni;
+use clustermesh_rpc::v1::{
     CniAddResponse, CniAddress, CniBandwidth, CniCheckRequest, CniCheckResponse, CniDelResponse,
     CniError as WireError, CniGcRequest, CniGcResponse, CniRequest, CniRoute, CniStatusRequest,
     CniStatusResponse,
 };
-use clustermesh_node_core::endpoints::cni::{CniError, code, host_ports};
-use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam, IpamError};
-use clustermesh_node_core::records::WorkloadName;
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status};
 use tracing::{info, warn};

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, ensure};
-use clustermesh_api::v1::agent_client::AgentClient;
-use clustermesh_api::v1::egress_drain_request::Order;
-use clustermesh_api::v1::{
-    AgentStatusRequest, AgentStatusResponse, EgressDrainRequest, FlowsRequest,
-};
 use clustermesh_client::local::{answer, connect};
 use clustermesh_conditions::{Severity, list, node_state};
+use clustermesh_rpc::v1::agent_client::AgentClient;
+use clustermesh_rpc::v1::egress_drain_request::Order;
+use clustermesh_rpc::v1::{
+    AgentStatusRequest, AgentStatusResponse, EgressDrainRequest, FlowsRequest,
+};
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clustermesh_api::v1::Watermark;
-use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::agent::{PEER_UNREADABLE, READS_FROM_PEER};
 use clustermesh_mesh::peering::{DelegateCopies, Handover, PeerChange, Position};
 use clustermesh_node_core::policy::RemoteSet;
+use clustermesh_rpc::v1::Watermark;
+use clustermesh_rpc::v1::agent_watch_response::Message;
 use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, SelectAll};
 use tokio::task::block_in_place;

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::ledger::Ledger;
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{AgentWatchResponse, LedgerReport};
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::{AgentWatchResponse, LedgerReport};
 
 use crate::base::state::StateFiles;
 

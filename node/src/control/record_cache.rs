@@ -24,10 +24,10 @@ use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::keys::{HEARTBEAT_KEY, SECRETS_PREFIX};
 use clustermesh_api::limits::MAX_GRPC_CLIENT_RECV_BYTES;
 use clustermesh_api::manifest::ManifestKind;
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{AgentWatchResponse, Listing, StreamStart};
 use clustermesh_conditions::catalogue::agent::RECORD_CACHE_FAILS;
 use clustermesh_process::files::{PRIVATE, sync_directory_of, temporary_of};
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::{AgentWatchResponse, Listing, StreamStart};
 use prost::Message as _;
 use tracing::warn;
 
@@ -353,7 +353,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use clustermesh_api::etcd::mvcc::Event;
-    use clustermesh_api::v1::Events;
+    use clustermesh_rpc::v1::Events;
 
     use super::*;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{AgentWatchRequest, RemoteIdentities};
 use clustermesh_node_core::policy::RemoteSet;
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::{AgentWatchRequest, RemoteIdentities};
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
 

@@ -7,13 +7,13 @@ mod search;
 use std::io;
 use std::time::Duration;
 
-use clustermesh_api::v1::Membership;
 use clustermesh_client::enrolment::Servers;
 use clustermesh_client::{Client, ClientConfig};
 use clustermesh_node_core::membership::Learnt;
 use clustermesh_process::files::{PRIVATE, install};
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Backoff, LastFault, generation};
+use clustermesh_rpc::v1::Membership;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::info;

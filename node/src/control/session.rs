@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clustermesh_api::address::parse_cidr;
-use clustermesh_api::v1::session_request::Message as Request;
-use clustermesh_api::v1::session_response::Message as Response;
-use clustermesh_api::v1::{EndpointReadiness, Hello, ReportApplied, ReportReadiness, Welcome};
 use clustermesh_client::{Client, NodeSession, ReportPacer};
 use clustermesh_conditions::catalogue::in_force::POD_NOT_RECORDED;
 use clustermesh_ebpf::abi::LAYOUT_VERSION;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::session_request::Message as Request;
+use clustermesh_rpc::v1::session_response::Message as Response;
+use clustermesh_rpc::v1::{EndpointReadiness, Hello, ReportApplied, ReportReadiness, Welcome};
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -464,7 +464,7 @@ fn missing_readiness(
 mod tests {
     use std::net::IpAddr;
 
-    use clustermesh_api::v1::Refused;
+    use clustermesh_rpc::v1::Refused;
 
     use super::*;
     use crate::base::state::StoredEndpoint;

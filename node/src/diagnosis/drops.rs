@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::Flow;
 use clustermesh_node_core::diagnosis::Dropped;
+use clustermesh_rpc::v1::Flow;
 use parking_lot::Mutex;
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio_stream::StreamExt as _;

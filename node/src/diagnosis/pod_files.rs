@@ -6,8 +6,8 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use clustermesh_api::v1::CniDns;
 use clustermesh_node_core::dns::stub::ResolvConf;
+use clustermesh_rpc::v1::CniDns;
 
 use crate::base::state::StoredEndpoint;
 use crate::endpoints::is_machine;

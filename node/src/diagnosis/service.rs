@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use clustermesh_api::v1::DiagnosisMessage;
-use clustermesh_api::v1::diagnosis_server::Diagnosis;
 use clustermesh_node_core::diagnosis::{Backends, Dial, Dropped, Resolve};
 use clustermesh_node_core::records::ServiceName;
 use clustermesh_process::{CertificateSubject, Drain, Organisation};
+use clustermesh_rpc::v1::DiagnosisMessage;
+use clustermesh_rpc::v1::diagnosis_server::Diagnosis;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

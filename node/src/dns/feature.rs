@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::CniDns;
 use clustermesh_conditions::Condition;
 use clustermesh_ebpf::abi::{CONFIG_DNS, CONFIG_DNS_STANDBY};
 use clustermesh_node_core::dns::MESH_DOMAIN;
 use clustermesh_node_core::endpoints::cni::CniError;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::CniDns;
 use tracing::debug;
 
 use super::config::Dns;

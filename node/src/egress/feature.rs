@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::{EgressReport, Hello};
 use clustermesh_conditions::Condition;
 use clustermesh_egress_gw::{Gateway, STANDBY, TABLE};
 use clustermesh_node_core::egress::KnownEgress;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::{EgressReport, Hello};
 
 use super::config::Egress;
 use super::{EGRESS_FILE, EgressFeature, LOG_DIR, lease, own, probes};

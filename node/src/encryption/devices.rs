@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-use clustermesh_api::v1::{WireguardKey as KeyMessage, WireguardKeys};
 use clustermesh_ebpf::abi::{WIREGUARD_DEVICES_MAX, WIREGUARD_MARK};
 use clustermesh_encryption::kernel::{self, KernelDevice};
 use clustermesh_encryption::process::{ProcessDevice, ProcessOptions, end_silent};
@@ -24,6 +23,7 @@ use clustermesh_node_core::encryption::pairing::peers_of_device;
 use clustermesh_node_core::shared::SharedMap;
 use clustermesh_node_core::{PeerState, WireguardPeer, WireguardState};
 use clustermesh_process::clock::since_epoch;
+use clustermesh_rpc::v1::{WireguardKey as KeyMessage, WireguardKeys};
 use rtnetlink::Handle;
 use tokio::sync::Semaphore;
 use tracing::{info, warn};

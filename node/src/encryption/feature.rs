@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::{EncryptionStatusResponse, Hello, ReportApplied};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::wireguard::{RELAY_NEEDS_ENCRYPTION, WIREGUARD_FAILS};
 use clustermesh_ebpf::abi::WireTraffic;
@@ -12,6 +11,7 @@ use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
 use clustermesh_process::files::temporary_of;
 use clustermesh_relay::forwarder::feed::SOCKET;
+use clustermesh_rpc::v1::{EncryptionStatusResponse, Hello, ReportApplied};
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tonic::Status;

@@ -4,9 +4,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
-use clustermesh_api::v1::{
-    EncryptionReport, EncryptionStatusResponse, PathReport, WireguardDevice, WireguardPeerStatus,
-};
 use clustermesh_conditions::{Condition, node_state};
 use clustermesh_ebpf::Maps;
 use clustermesh_ebpf::abi::SentValue;
@@ -19,6 +16,9 @@ use clustermesh_node_core::{
 };
 use clustermesh_process::clock::since_epoch;
 use clustermesh_relay::forwarder::feed::Chosen;
+use clustermesh_rpc::v1::{
+    EncryptionReport, EncryptionStatusResponse, PathReport, WireguardDevice, WireguardPeerStatus,
+};
 
 use super::handshakes::Handshakes;
 use super::metrics::DeviceMetrics;

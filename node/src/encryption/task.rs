@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::v1::EncryptionReport;
 use clustermesh_conditions::catalogue::wireguard::{
     ENCRYPTION_CLUSTER_UNKNOWN, HOST_TRAFFIC_DROPPED, KEY_ROTATION_OVERDUE, NEXT_KEY_UNANSWERED,
     NO_HANDSHAKE, STRICT_MODE_INCOMPLETE, WIREGUARD_FAILS,
@@ -18,6 +17,7 @@ use clustermesh_node_core::records::WireguardKey;
 use clustermesh_node_core::{Observation, Protection, Snapshot, WireguardPeer};
 use clustermesh_process::clock::Stopwatch;
 use clustermesh_process::{Drain, memory};
+use clustermesh_rpc::v1::EncryptionReport;
 use nix::net::if_::if_nametoindex;
 use tracing::{info, warn};
 

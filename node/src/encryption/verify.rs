@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::EncryptionProof;
 use clustermesh_encryption::DeviceError;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::{Protection, ProvableNode};
+use clustermesh_rpc::v1::EncryptionProof;
 use tokio::sync::mpsc;
 use tonic::Status;
 

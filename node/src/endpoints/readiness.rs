@@ -8,11 +8,11 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clustermesh_api::v1::PortReadiness;
 use clustermesh_node_core::endpoints::readiness::{Job, Look, PortHealth, Probes, Wanted};
 use clustermesh_node_core::records::PROTOCOL_UDP;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
+use clustermesh_rpc::v1::PortReadiness;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::base::state::StoredEndpoint;

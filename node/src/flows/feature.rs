@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::v1::session_request::Message;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::session_request::Message;
 
 use super::FlowsFeature;
 use super::config::Hubble;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use clustermesh_api::v1::Flow;
 use clustermesh_ebpf::abi::{
     DropReason, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_NETWORK, HOOK_FROM_POD, HOOK_FROM_WIREGUARD,
     HOOK_PROXY, HOOK_TO_NETWORK, HOOK_TO_PODS, TrafficPath, VERDICT_AUDITED, VERDICT_DROPPED,
@@ -10,6 +9,7 @@ use clustermesh_ebpf::abi::{
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_observer::{Connections, policy_attempt};
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::Flow;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::FlowsFeature;

@@ -1,10 +1,10 @@
 //! Starts and ends failover drills, and makes the backend lists follow them. The task of the failure detector drives it.
 
-use clustermesh_api::v1::DrillReport;
 use clustermesh_node_core::health::reachability::drill::Drill;
 use clustermesh_node_core::health::reachability::{DeadNodes, Reachability};
 use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::Stopwatch;
+use clustermesh_rpc::v1::DrillReport;
 use tokio::sync::watch;
 use tracing::{info, warn};
 

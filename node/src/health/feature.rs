@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::v1::{AgentStatusResponse, Hello, ReportApplied};
 use clustermesh_conditions::{Condition, node_state};
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::{AgentStatusResponse, Hello, ReportApplied};
 
 use super::metrics::HealthMetrics;
 use super::path_mtu::{self, Paths};

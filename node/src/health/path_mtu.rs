@@ -10,13 +10,13 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use clustermesh_api::v1::PathStatus;
 use clustermesh_node_core::health::focus::Chosen;
 use clustermesh_node_core::health::path_mtu::{ATTEMPTS_MAX, PathMtu};
 use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_node_core::{Observation, PathTarget, Snapshot};
 use clustermesh_process::{Drain, Stopwatch};
 use clustermesh_relay::forwarder::feed::NARROW_MTU_BYTES;
+use clustermesh_rpc::v1::PathStatus;
 use tokio::sync::watch;
 use tracing::warn;
 

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
-use clustermesh_api::v1::{self, DrillReport, LinkReport, ReachabilityReport};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::paths::PROBES_BLOCKED;
 use clustermesh_node_core::health::focus::{Chosen, Need, WITNESSES_MAX};
@@ -24,6 +23,7 @@ use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::clock::unix_ms;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
+use clustermesh_rpc::v1::{self, DrillReport, LinkReport, ReachabilityReport};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;

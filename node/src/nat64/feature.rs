@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_api::manifest::NAT46X64_ANNOTATION;
-use clustermesh_api::v1::ReportApplied;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::in_force::SETTING_IGNORED;
 use clustermesh_ebpf::abi::{AliasValue, Nat64Config};
@@ -14,6 +13,7 @@ use clustermesh_node_core::Observation;
 use clustermesh_node_core::nat64::{Prefix, idle_aliases};
 use clustermesh_process::Drain;
 use clustermesh_process::step::{Purpose, Step};
+use clustermesh_rpc::v1::ReportApplied;
 use nix::time::{ClockId, clock_gettime};
 use prometheus_client::metrics::gauge::Gauge;
 use rtnetlink::Handle;

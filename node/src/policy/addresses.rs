@@ -9,12 +9,12 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clustermesh_api::limits::MAX_OTHER_ADDRESSES_PER_NODE;
-use clustermesh_api::v1::Hello;
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
 use clustermesh_node_core::policy::Machine;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::Hello;
 use ipnetwork::IpNetwork;
 use tracing::info;
 

@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::{MAX_DENIALS_PER_REPORT, MAX_SERVICES_PER_DENIAL};
-use clustermesh_api::v1::denial::Reason;
-use clustermesh_api::v1::{Denial, FlowEnd};
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
     DENIALS_MAX, DENIED_MTLS_REQUIRED, DENIED_NO_PROXY, DIRECTION_EGRESS, DIRECTION_INGRESS,
@@ -19,6 +17,8 @@ use clustermesh_node_core::policy::{Attempt, DeniedCalls, Subject};
 use clustermesh_node_core::records::PROTOCOL_TCP;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
+use clustermesh_rpc::v1::denial::Reason;
+use clustermesh_rpc::v1::{Denial, FlowEnd};
 
 use super::PolicyFeature;
 use crate::base::ticks;

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::v1::{Hello, PolicyReport, ReportApplied};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_conditions::catalogue::in_force::{
@@ -13,6 +12,7 @@ use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::{Hello, PolicyReport, ReportApplied};
 
 use super::host::Scope;
 use super::{PolicyFeature, PolicyMetrics, addresses, conntrack, denials, host, state};

@@ -5,12 +5,12 @@ use std::sync::{Arc, PoisonError};
 
 use anyhow::Context as _;
 use clustermesh_api::exclusions::{self, Part};
-use clustermesh_api::v1::denial::Reason;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::features::PROXY_WITHOUT_FAILOVER;
 use clustermesh_conditions::catalogue::in_force::{PROXY_FAILS, SETTING_IGNORED};
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Event, Item, SOCKET_NAME, Telemetry};
+use clustermesh_rpc::v1::denial::Reason;
 use tracing::warn;
 
 use super::config::Proxy;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
 
-use clustermesh_api::v1::denial::Reason;
 use clustermesh_proxy_core::feed::Exchange;
+use clustermesh_rpc::v1::denial::Reason;
 
 use super::ProxyFeature;
 use crate::base::metrics::labels;

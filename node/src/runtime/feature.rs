@@ -12,13 +12,13 @@ use clustermesh_api::runtime::process_events_server::ProcessEventsServer;
 use clustermesh_api::runtime::{
     FEED_SOCKET, Item, LOCAL_POLICIES_FILE, NEXT_EVENT_FILE, PINS_DIR, Pod, Report,
 };
-use clustermesh_api::v1::ReportApplied;
 use clustermesh_conditions::catalogue::in_force::TRACING_FAILS;
 use clustermesh_conditions::{Condition, node_state};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::runtime::{Items, Traced, pod_key};
 use clustermesh_process::Drain;
 use clustermesh_process::feed::{Entry, Feed};
+use clustermesh_rpc::v1::ReportApplied;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};

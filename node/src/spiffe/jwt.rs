@@ -3,13 +3,13 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clustermesh_api::v1::SignJwtRequest;
 use clustermesh_client::Client;
 use clustermesh_node_core::spiffe::jwt::{
     Jwt, NAMESPACE_REQUESTS_PER_MINUTE_MAX, REQUESTS_PER_MINUTE_MAX, Tokens,
 };
 use clustermesh_node_core::spiffe::{Bundles, Cache, Holder, by_domain};
 use clustermesh_process::clock::unix_ms;
+use clustermesh_rpc::v1::SignJwtRequest;
 use prost_types::value::Kind;
 use prost_types::{ListValue, Struct};
 use serde_json::{Map, Value};

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::SignSvidRequest;
 use clustermesh_client::{Client, SvidKey};
 use clustermesh_node_core::spiffe::{Cache, Der, Holder, Missing, Svid, by_domain};
 use clustermesh_process::clock::unix_ms;
 use clustermesh_process::step::{Purpose, Step};
+use clustermesh_rpc::v1::SignSvidRequest;
 use tokio::sync::watch;
 use tonic::Code;
 use tracing::warn;

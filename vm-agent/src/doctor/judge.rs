@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_conditions::catalogue::agent::MTU_BLACK_HOLE;
 use clustermesh_conditions::catalogue::doctor::{self as kinds, JOIN_AGAIN};
 use clustermesh_conditions::catalogue::kind_of;
 use clustermesh_conditions::{Condition, Kind, list, node_state};
+use clustermesh_rpc::v1::AgentStatusResponse;
 use serde::Serialize;
 
 use crate::resolver::effect::Names;
@@ -340,8 +340,8 @@ fn nodes(status: &AgentStatusResponse) -> Option<Check> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{LocalEndpoint, PathStatus};
     use clustermesh_conditions::catalogue::{agent, features, in_force};
+    use clustermesh_rpc::v1::{LocalEndpoint, PathStatus};
 
     use super::*;
 

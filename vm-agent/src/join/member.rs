@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
-use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_client::enrolment::{Enrolling, reach};
 use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::command;
+use clustermesh_rpc::v1::AgentStatusResponse;
 use tokio::time::{Instant, sleep};
 
 use super::JoinArgs;

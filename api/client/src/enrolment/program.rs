@@ -6,8 +6,8 @@ use std::io::{self, Read as _};
 use std::path::Path;
 use std::pin::Pin;
 
-use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_process::KnownAuthority;
+use clustermesh_rpc::v1::enrol_request::Proof;
 use ring::digest::{Context, SHA256};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;

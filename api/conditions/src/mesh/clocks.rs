@@ -1,6 +1,6 @@
 //! Finds whose clock is wrong. All are compared with a server's, so a wrong one there makes every other look wrong.
 
-use clustermesh_api::v1::MeshStatusResponse;
+use clustermesh_rpc::v1::MeshStatusResponse;
 
 use super::peers::is_connected;
 use crate::catalogue::certificates::CLOCK_DIFFERS;

@@ -1,6 +1,6 @@
 //! One cause makes one entry, also with 4,000 nodes and 30 peers.
 
-use clustermesh_api::v1::{ConnectionFailure, LinkReport, PeerStatus, peer_status};
+use clustermesh_rpc::v1::{ConnectionFailure, LinkReport, PeerStatus, peer_status};
 
 use super::*;
 use crate::{clock, node_state};

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clustermesh_api::v1::MeshStatusResponse;
-use clustermesh_api::v1::node_status::State;
+use clustermesh_rpc::v1::MeshStatusResponse;
+use clustermesh_rpc::v1::node_status::State;
 
 use super::some_of;
 use crate::Condition;

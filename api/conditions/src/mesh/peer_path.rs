@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::v1::node_status::State;
-use clustermesh_api::v1::{ConnectionFailure, MeshStatusResponse, PeerStatus, SendingReport};
+use clustermesh_rpc::v1::node_status::State;
+use clustermesh_rpc::v1::{ConnectionFailure, MeshStatusResponse, PeerStatus, SendingReport};
 use serde::Serialize;
 
 use super::peers;
@@ -208,7 +208,7 @@ impl PeerPath {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{
+    use clustermesh_rpc::v1::{
         DeadNodes, EncryptionReport, NodeStatus, PathReport, ReachabilityReport,
     };
 
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn a_relay_without_its_servers_is_not_blamed_on_the_settings() {
-        let peer = clustermesh_api::v1::PeerStatus {
+        let peer = clustermesh_rpc::v1::PeerStatus {
             cluster: "west".to_owned(),
             relay: true,
             last_error: "timed out".to_owned(),
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn a_peer_that_has_removed_this_cluster_is_no_closed_port() {
-        use clustermesh_api::v1::peer_status::State::{Synced, Unreachable};
+        use clustermesh_rpc::v1::peer_status::State::{Synced, Unreachable};
 
         for (state, omits_this_cluster, failure, is_removed) in [
             (Synced, true, ConnectionFailure::Other, true),

@@ -1,8 +1,8 @@
 //! The conditions of a peer: the link between the servers, and the path between the nodes.
 
 use clustermesh_api::records::Timestamp;
-use clustermesh_api::v1::peer_status::State;
-use clustermesh_api::v1::{ConnectionFailure, MeshStatusResponse, PeerStatus};
+use clustermesh_rpc::v1::peer_status::State;
+use clustermesh_rpc::v1::{ConnectionFailure, MeshStatusResponse, PeerStatus};
 
 use super::{PeerPath, Silence, some_of};
 use crate::catalogue::certificates::{PEER_EXPIRED, PEER_EXPIRING};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, node_status};
+use clustermesh_rpc::v1::{MeshStatusResponse, NodeStatus, node_status};
 
 use crate::Condition;
 use crate::catalogue::mesh::NODE_BEHIND;

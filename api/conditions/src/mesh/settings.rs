@@ -1,6 +1,6 @@
 //! Finds nodes of one cluster whose settings do not fit together. Pure.
 
-use clustermesh_api::v1::{
+use clustermesh_rpc::v1::{
     EncryptionReport, MeshStatusResponse, NodeStatus, SendingReport, node_status,
 };
 
@@ -49,7 +49,7 @@ pub(super) fn encryption(status: &MeshStatusResponse) -> Option<Condition> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::PathReport;
+    use clustermesh_rpc::v1::PathReport;
 
     use super::*;
 

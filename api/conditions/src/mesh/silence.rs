@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, node_status};
+use clustermesh_rpc::v1::{MeshStatusResponse, NodeStatus, node_status};
 use serde_json::{Value, json};
 
 /// Nodes that do not answer, each with the nodes of this cluster that get no answer from it.

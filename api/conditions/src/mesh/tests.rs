@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use clustermesh_api::v1::{
+use clustermesh_rpc::v1::{
     ConnectionFailure, DeadNodes, PeerStatus, ReachabilityReport, SendingReport, SourceRevision,
     peer_status,
 };

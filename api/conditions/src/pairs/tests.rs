@@ -1,5 +1,5 @@
 use clustermesh_api::roster::{Incarnation, Member, link};
-use clustermesh_api::v1::{NodeStatus, PeerStatus};
+use clustermesh_rpc::v1::{NodeStatus, PeerStatus};
 use proptest::prelude::*;
 
 use super::*;

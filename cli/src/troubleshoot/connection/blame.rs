@@ -1,7 +1,5 @@
 //! Finds the step at which packets to one receiver end. Pure.
 
-use clustermesh_api::v1::denial::Reason;
-use clustermesh_api::v1::{Denial, FlowEnd};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::certificates::PEER_EXPIRED;
 use clustermesh_conditions::catalogue::in_force::PROXY_FAILS;
@@ -13,6 +11,8 @@ use clustermesh_conditions::catalogue::paths::CONNTRACK_FULL;
 use clustermesh_conditions::mesh::PeerPath;
 use clustermesh_explain::{Kind, Side, Stage, Verdict, Way};
 use clustermesh_node_core::diagnosis::{CALLS, Call, Dropped, MTLS_PORT, Probed};
+use clustermesh_rpc::v1::denial::Reason;
+use clustermesh_rpc::v1::{Denial, FlowEnd};
 
 use super::evidence::{Evidence, POLICY_DENIED, answered};
 use super::report::{Finding, Step};

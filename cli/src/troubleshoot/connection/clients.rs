@@ -4,10 +4,10 @@
 
 use std::cmp::Reverse;
 
-use clustermesh_api::v1::FlowPair;
 use clustermesh_explain::Side;
 use clustermesh_node_core::diagnosis::{Call, Dial};
 use clustermesh_node_core::records::ServiceName;
+use clustermesh_rpc::v1::FlowPair;
 use tokio::task::JoinSet;
 
 use crate::diagnosis::Agents;

@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
-use clustermesh_api::v1::{ClusterDenials, MeshStatusResponse};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::kind_of;
 use clustermesh_explain::{Explanation, Name, Side, Step, Way};
 use clustermesh_node_core::diagnosis::{Call, Dialled, Probed, Resolved, Response};
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
+use clustermesh_rpc::v1::{ClusterDenials, MeshStatusResponse};
 
 use super::destination::Request;
 use super::report::Finding;

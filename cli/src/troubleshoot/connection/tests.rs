@@ -1,11 +1,11 @@
-use clustermesh_api::v1::denial::Reason;
-use clustermesh_api::v1::{ClusterDenials, Denial, FlowEnd, FlowPair};
 use clustermesh_conditions::catalogue::mesh::{PEER_DISCONNECTED, SERVICE_UNUSABLE};
 use clustermesh_explain::Verdict::{Allowed, Dropped as Denied, Unknown};
 use clustermesh_explain::{BackendAnswer, Kind, ServiceAnswer, Stage, Way};
 use clustermesh_node_core::diagnosis::{
     CALLS, Dialled, Dropped, Lookup, Probed, Reply, Resolved, Response,
 };
+use clustermesh_rpc::v1::denial::Reason;
+use clustermesh_rpc::v1::{ClusterDenials, Denial, FlowEnd, FlowPair};
 
 use super::judge::judge;
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::v1::{HistoryRequest, HistoryResponse};
+use clustermesh_rpc::v1::{HistoryRequest, HistoryResponse};
 use prost::Message as _;
 
 use super::{Journal, Name, TOO_OLD};

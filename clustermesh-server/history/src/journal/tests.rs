@@ -1,4 +1,4 @@
-use clustermesh_api::v1::HistoryRequest;
+use clustermesh_rpc::v1::HistoryRequest;
 
 use super::*;
 use crate::backup::{self, Archive};

@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Error, Result, bail};
-use clustermesh_api::v1::EnrolResponse;
-use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol_over, new_key};
 use clustermesh_client::{Client, ClientConfig, Opening, Route, Transport};
 use clustermesh_process::{KnownAuthority, TlsPaths};
+use clustermesh_rpc::v1::EnrolResponse;
+use clustermesh_rpc::v1::enrol_request::Proof;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};

@@ -1,6 +1,6 @@
 //! The names of objects, in Kubernetes and in the mesh.
 
-use clustermesh_api::v1::ObjectRef;
+use clustermesh_api::facts::ObjectRef;
 
 /// Namespace and name.
 pub type Name = (String, String);

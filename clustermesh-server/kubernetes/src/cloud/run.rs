@@ -8,13 +8,13 @@ use clustermesh_api::manifest::{
     API_VERSION, CloudNodeManifest, DEFAULT_NAMESPACE, KIND_CLOUD_NODE, KIND_NODE, ManifestKind,
     Metadata, StoredCloudNode,
 };
-use clustermesh_api::v1::ObjectRef;
 use clustermesh_client::ClientError;
 use clustermesh_cloud::{Assigned, Cloud, Error};
 use clustermesh_kubernetes_admin::cluster;
 use clustermesh_kubernetes_core::note::Note;
 use clustermesh_kubernetes_core::objects::Seen;
 use clustermesh_process::{LastFault, Stopwatch, metrics};
+use clustermesh_rpc::v1::ObjectRef;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use prometheus_client::metrics::counter::Counter;

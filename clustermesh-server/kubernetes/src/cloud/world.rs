@@ -7,7 +7,7 @@ use clustermesh_api::manifest::{
     LabelSelector, LoadBalancerPoolManifest, StoredCloudNode, StoredEgressGatewayPolicy,
     StoredLoadBalancerIp,
 };
-use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, node_status};
+use clustermesh_rpc::v1::{MeshStatusResponse, NodeStatus, node_status};
 use ipnetwork::IpNetwork;
 
 /// A Node with this label and value gives all its addresses back to the cloud, also while its pods run.

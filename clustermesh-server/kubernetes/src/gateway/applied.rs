@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_api::manifest::{ManifestKind, StoredManifest};
-use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, node_status};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_kubernetes_core::gateway::applied::{Awaited, Outcomes, WAITING, hold_back};
 use clustermesh_kubernetes_core::gateway::{Action, Planner, State};
 use clustermesh_kubernetes_core::objects::Key;
 use clustermesh_process::{Backoff, TaskGroup};
+use clustermesh_rpc::v1::{MeshStatusResponse, NodeStatus, node_status};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -161,7 +161,7 @@ impl Target {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::SourceRevision;
+    use clustermesh_rpc::v1::SourceRevision;
 
     use super::*;
 

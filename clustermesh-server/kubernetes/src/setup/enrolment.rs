@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_ca::Certificate;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol};
 use clustermesh_kubernetes_admin::cluster::{
     self, AUDIENCE, FIRST_PAUSE, NODE, OPERATOR, PAGE, READER,
 };
 use clustermesh_process::{Backoff, KnownAuthority, LastFault, TlsPaths};
+use clustermesh_rpc::v1::enrol_request::Proof;
 use futures_util::future::select_ok;
 use kube::Client;
 use tokio::time::{sleep, timeout};

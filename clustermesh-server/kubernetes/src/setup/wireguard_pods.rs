@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clustermesh_api::v1::NodeStatus;
 use clustermesh_kubernetes_admin::cluster::{Said as _, USERSPACE_LABEL, endpoint, unless_absent};
 use clustermesh_process::LastFault;
+use clustermesh_rpc::v1::NodeStatus;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
@@ -102,7 +102,7 @@ fn needs_pod(node: &NodeStatus) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{EncryptionReport, SendingReport};
+    use clustermesh_rpc::v1::{EncryptionReport, SendingReport};
 
     use super::*;
 

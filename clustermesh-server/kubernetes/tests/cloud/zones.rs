@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{LoadBalancerPoolManifest, StoredLoadBalancerIp};
-use clustermesh_api::v1::{
-    DeadNodes, MeshStatusResponse, NodeStatus, ReachabilityReport, node_status,
-};
 use clustermesh_cloud::{Error, ErrorKind};
 use clustermesh_kubernetes::cloud::plan::Action;
+use clustermesh_rpc::v1::{
+    DeadNodes, MeshStatusResponse, NodeStatus, ReachabilityReport, node_status,
+};
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 

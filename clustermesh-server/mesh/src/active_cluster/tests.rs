@@ -1,7 +1,7 @@
 use clustermesh_api::manifest::{
     GLOBAL_ANNOTATION, IMPORT_ANNOTATION, KIND_SERVICE, SHARED_ANNOTATION,
 };
-use clustermesh_api::v1::ObjectRef;
+use clustermesh_rpc::v1::ObjectRef;
 use proptest::prelude::*;
 use serde_json::json;
 

@@ -10,7 +10,7 @@ use clustermesh_api::records::{
     AddressType, IpExtension, IpIdentityPair, Node, PortReadiness, Readiness,
     WIREGUARD_ENCRYPTION_KEY,
 };
-use clustermesh_api::v1::{DeleteEndpoint, ReportReadiness, UpsertEndpoint};
+use clustermesh_rpc::v1::{DeleteEndpoint, ReportReadiness, UpsertEndpoint};
 
 use super::{ClaimError, FIRST_POD_INDEX, NodeMemo, ROUTER_INDEX, parse_all, pod_network};
 use crate::address::{bounds, number};

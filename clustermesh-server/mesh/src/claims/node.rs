@@ -14,7 +14,7 @@ use clustermesh_api::records::{
     AddressType, NextWireguardKey, Node, NodeAddress, NodeEgress, NodeExtension, NodeL2Gaps,
     NodeWireguard, Session, SessionState, WIREGUARD_ENCRYPTION_KEY,
 };
-use clustermesh_api::v1::{EgressReport, Hello, WireguardKey};
+use clustermesh_rpc::v1::{EgressReport, Hello, WireguardKey};
 use ipnetwork::IpNetwork;
 
 use super::underlay::{

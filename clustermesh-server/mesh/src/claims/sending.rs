@@ -6,7 +6,7 @@
 use clustermesh_api::encryption::EncryptionSettings;
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::records::{Node, NodeSending};
-use clustermesh_api::v1::{Hello, ReportApplied, SendingReport};
+use clustermesh_rpc::v1::{Hello, ReportApplied, SendingReport};
 
 use crate::allocate::Plan;
 use crate::draft::Draft;

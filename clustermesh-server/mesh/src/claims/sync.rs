@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use clustermesh_api::keys::READINESS_PREFIX;
 use clustermesh_api::limits::MAX_ENDPOINTS_PER_NODE;
 use clustermesh_api::records::IpIdentityPair;
-use clustermesh_api::v1::SyncEndpoints;
+use clustermesh_rpc::v1::SyncEndpoints;
 
 use super::{ClaimError, NodeMemo, endpoint};
 use crate::allocate::Plan;

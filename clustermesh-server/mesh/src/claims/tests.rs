@@ -1,6 +1,6 @@
 use clustermesh_api::records::{IpIdentityPair, Node, Readiness, SessionState};
-use clustermesh_api::v1::refused::Reason;
-use clustermesh_api::v1::{
+use clustermesh_rpc::v1::refused::Reason;
+use clustermesh_rpc::v1::{
     DeleteEndpoint, EndpointReadiness, ReportReadiness, SyncEndpoints, WireguardKey, WireguardKeys,
 };
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use clustermesh_api::address::parse_address;
 use clustermesh_api::limits::MAX_OTHER_ADDRESSES_PER_NODE;
 use clustermesh_api::records::{AddressType, Node};
-use clustermesh_api::v1::Hello;
+use clustermesh_rpc::v1::Hello;
 
 use super::ClaimError;
 use crate::draft::Draft;
@@ -215,7 +215,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use clustermesh_api::records::SessionState;
-    use clustermesh_api::v1::refused::Reason;
+    use clustermesh_rpc::v1::refused::Reason;
 
     use super::*;
     use crate::claims::{plan_hello_from, plan_session};

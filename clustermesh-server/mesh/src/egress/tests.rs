@@ -1,6 +1,6 @@
 use clustermesh_api::manifest::KIND_EGRESS_GATEWAY_POLICY;
 use clustermesh_api::records::{NodeEgress, NodeExtension, SessionState};
-use clustermesh_api::v1::ObjectRef;
+use clustermesh_rpc::v1::ObjectRef;
 
 use super::*;
 use crate::claims::plan_session;

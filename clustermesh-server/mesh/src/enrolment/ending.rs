@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clustermesh_api::records::Session;
-use clustermesh_api::v1::Hello;
+use clustermesh_rpc::v1::Hello;
 
 use super::ownership::{NodeCertificate, check_certificate};
 use super::{EnrolmentError, write};

@@ -17,7 +17,7 @@ use clustermesh_api::manifest::{
     AddressRange, KIND_LOAD_BALANCER_POOL, LoadBalancerIpManifest, LoadBalancerIpSpec,
     LoadBalancerIpStatus, LoadBalancerPoolManifest, Metadata, StoredLoadBalancerIp,
 };
-use clustermesh_api::v1::object_outcome::Action;
+use clustermesh_rpc::v1::object_outcome::Action;
 
 use super::{CLAIMS, HOLDERS, pools, stored_claim};
 use crate::address::{Family, first_free};

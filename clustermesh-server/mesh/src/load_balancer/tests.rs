@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use clustermesh_api::manifest::LoadBalancerIpStatus;
-use clustermesh_api::v1::ObjectRef;
+use clustermesh_rpc::v1::ObjectRef;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clustermesh_api::keys::ALLOC_PREFIX;
-use clustermesh_api::v1::ServerAddresses;
+use clustermesh_rpc::v1::ServerAddresses;
 use serde::{Deserialize, Serialize};
 
 use crate::reader::Reader;

@@ -14,9 +14,9 @@ use clustermesh_api::keys::{Kind, STORED_SERVICES_PREFIX};
 use clustermesh_api::manifest::StoredService;
 use clustermesh_api::records::{AddressType, Addressing, ClusterConfig, Node, Relayed};
 use clustermesh_api::stand_in::{Aliases, Retired, StandIns};
-use clustermesh_api::v1::PeerStatus;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::settings::POD_CIDR_TAKEN;
+use clustermesh_rpc::v1::PeerStatus;
 use ipnetwork::{IpNetwork, Ipv4Network};
 
 use super::config::{ConfigRefused, Peer};

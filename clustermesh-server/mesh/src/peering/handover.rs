@@ -9,8 +9,8 @@ use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::keys::RecordKey;
-use clustermesh_api::v1::Watermark;
-use clustermesh_api::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::Watermark;
+use clustermesh_rpc::v1::agent_watch_response::Message;
 
 use super::copy::PeerChange;
 use super::relay::config_key;

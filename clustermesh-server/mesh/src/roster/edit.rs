@@ -2,8 +2,8 @@
 
 use clustermesh_api::limits::MAX_FOUNDERS;
 use clustermesh_api::roster::{Incarnation, link};
-use clustermesh_api::v1::GroupLink;
-use clustermesh_api::v1::edit_roster_request::{Edit, Set};
+use clustermesh_rpc::v1::GroupLink;
+use clustermesh_rpc::v1::edit_roster_request::{Edit, Set};
 
 use super::claims::{Claim, Entry, Fact, check_group};
 use super::{Card, Membership, RosterError, Succession};

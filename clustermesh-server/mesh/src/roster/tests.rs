@@ -1,8 +1,8 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::limits::MAX_INVITATIONS;
-use clustermesh_api::v1::GroupLink;
-use clustermesh_api::v1::edit_roster_request::{Edit, Set};
+use clustermesh_rpc::v1::GroupLink;
+use clustermesh_rpc::v1::edit_roster_request::{Edit, Set};
 use proptest::prelude::*;
 
 use super::*;

@@ -6,13 +6,13 @@ use clustermesh_api::keys::Kind;
 use clustermesh_api::limits::MAX_DENIALS_PER_CLUSTER;
 use clustermesh_api::manifest::{ManifestKind, PeerViewSpec, StoredWorkload};
 use clustermesh_api::records::ClusterService;
-use clustermesh_api::v1::denial::Reason;
-use clustermesh_api::v1::{Denial, DenialsResponse};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::{
     CALLS_DENIED, CALLS_WITHOUT_PROXY, MTLS_REMEDY, REQUESTS_DENIED,
 };
 use clustermesh_conditions::mesh::some_of;
+use clustermesh_rpc::v1::denial::Reason;
+use clustermesh_rpc::v1::{Denial, DenialsResponse};
 
 use crate::peering::{Visibility, visibility};
 use crate::reader::Reader;
@@ -178,9 +178,9 @@ fn caller(own: &str, denial: &Denial) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{ClusterDenials, FlowEnd};
     use clustermesh_conditions::catalogue::features::CALLS_UNANSWERED;
     use clustermesh_conditions::causes::remove_explained;
+    use clustermesh_rpc::v1::{ClusterDenials, FlowEnd};
     use proptest::prelude::*;
 
     use super::*;

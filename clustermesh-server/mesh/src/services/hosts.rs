@@ -277,7 +277,7 @@ fn slice(
 #[cfg(test)]
 mod tests {
     use clustermesh_api::records::SessionState;
-    use clustermesh_api::v1::{EndpointReadiness, PortReadiness, ReportReadiness, SyncEndpoints};
+    use clustermesh_rpc::v1::{EndpointReadiness, PortReadiness, ReportReadiness, SyncEndpoints};
 
     use super::*;
     use crate::claims::{NodeMemo, SyncProgress, plan_readiness, plan_session, plan_sync};

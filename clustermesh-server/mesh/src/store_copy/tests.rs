@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use clustermesh_api::ledger::{PREFIXES, allocations};
-use clustermesh_api::v1::Hello;
+use clustermesh_rpc::v1::Hello;
 use proptest::prelude::*;
 
 use super::*;

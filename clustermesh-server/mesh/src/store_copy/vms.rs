@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use clustermesh_api::connector::CONNECTOR_LABEL;
 use clustermesh_api::records::{AddressType, Node};
-use clustermesh_api::v1::UpsertEndpoint;
+use clustermesh_rpc::v1::UpsertEndpoint;
 
 use super::Records;
 use crate::Draft;

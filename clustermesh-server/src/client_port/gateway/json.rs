@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     fn descriptor(name: &str) -> MessageDescriptor {
-        DescriptorPool::decode(clustermesh_api::FILE_DESCRIPTOR_SET)
+        DescriptorPool::decode(clustermesh_rpc::FILE_DESCRIPTOR_SET)
             .unwrap()
             .get_message_by_name(name)
             .unwrap()

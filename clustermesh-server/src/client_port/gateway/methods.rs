@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use clustermesh_api::FILE_DESCRIPTOR_SET;
+use clustermesh_rpc::FILE_DESCRIPTOR_SET;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tonic::Status;
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
-use clustermesh_api::FILE_DESCRIPTOR_SET;
+use clustermesh_rpc::FILE_DESCRIPTOR_SET;
 use http::Response;
 use http_body_util::BodyExt;
 use prometheus_client::metrics::counter::Counter;

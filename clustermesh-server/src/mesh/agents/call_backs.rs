@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use clustermesh_api::v1::session_response::Message;
-use clustermesh_api::v1::{CallBack, SessionResponse};
+use clustermesh_rpc::v1::session_response::Message;
+use clustermesh_rpc::v1::{CallBack, SessionResponse};
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::{mpsc, oneshot};

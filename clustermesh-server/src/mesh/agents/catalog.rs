@@ -8,8 +8,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
-use clustermesh_api::v1::Listing;
 use clustermesh_core::Version;
+use clustermesh_rpc::v1::Listing;
 
 use super::audience::Audience;
 use super::redaction::Redaction;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clustermesh_api::v1::ReachabilityReport;
+use clustermesh_rpc::v1::ReachabilityReport;
 
 /// Cluster and name of a node.
 pub type NodeName = (String, String);
@@ -81,7 +81,7 @@ pub(crate) fn silent_vms(
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::DeadNodes;
+    use clustermesh_rpc::v1::DeadNodes;
 
     use super::*;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::MAX_SESSIONS;
-use clustermesh_api::v1::ReachabilityReport;
 use clustermesh_conditions::clock::ahead_seconds;
 use clustermesh_raft::ReplicaId;
+use clustermesh_rpc::v1::ReachabilityReport;
 use parking_lot::Mutex;
 
 use super::report::Report;

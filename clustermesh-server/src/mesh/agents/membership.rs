@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::Membership;
 use clustermesh_mesh::rollout::Batch;
 use clustermesh_process::TaskGroup;
+use clustermesh_rpc::v1::Membership;
 use tokio::sync::{Notify, watch};
 
 use crate::auth::Caller;

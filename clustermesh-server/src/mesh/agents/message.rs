@@ -4,11 +4,11 @@
 use bytes::BufMut;
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::mvcc::{Event, KeyValue};
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{
+use clustermesh_core::Version;
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::{
     AgentWatchRequest, AgentWatchResponse, RemoteIdentities, Watermark, Watermarks,
 };
-use clustermesh_core::Version;
 use prost::Message as _;
 use prost::encoding::{
     WireType, encode_key, encode_varint, encoded_len_varint, int64, key_len, message,
@@ -126,7 +126,7 @@ impl Changes {
 
     /// The message as an agent reads it.
     #[cfg(test)]
-    pub(super) fn decoded(&self) -> clustermesh_api::v1::Events {
+    pub(super) fn decoded(&self) -> clustermesh_rpc::v1::Events {
         let mut encoded = Vec::new();
         self.encode(self.bytes(), &mut encoded);
         match AgentWatchResponse::decode(&encoded[..]).unwrap().message {
@@ -233,7 +233,7 @@ impl Encoder for AgentEncoder {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::Events;
+    use clustermesh_rpc::v1::Events;
 
     use super::*;
     use crate::mesh::agents::fixture;

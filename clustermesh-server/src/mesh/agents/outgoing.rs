@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{Progress, StreamStart};
 use clustermesh_process::permits::Permits;
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::{Progress, StreamStart};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;

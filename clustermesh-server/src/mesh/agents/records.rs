@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use clustermesh_api::v1::Watermark;
 use clustermesh_core::{PeerCursor, Version};
+use clustermesh_rpc::v1::Watermark;
 
 use super::audience::{Audience, Classified};
 use super::catalog::{Catalog, bytes_of};

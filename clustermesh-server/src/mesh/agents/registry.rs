@@ -8,9 +8,9 @@ use clustermesh_api::limits::{
     MAX_DEAD_NODES_NAMED, MAX_DENIALS_PER_REPORT, MAX_DRILL_SERVICES_NAMED, MAX_PEERS,
     MAX_SERVICES_NAMED, MAX_SESSIONS,
 };
-use clustermesh_api::v1::{Denial, ReachabilityReport, ReportApplied, SendingReport};
 use clustermesh_conditions::list::NODES_NAMED_MAX;
 use clustermesh_raft::ReplicaId;
+use clustermesh_rpc::v1::{Denial, ReachabilityReport, ReportApplied, SendingReport};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
@@ -535,7 +535,7 @@ impl Drop for Entry {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{DeadNodes, SourceRevision};
+    use clustermesh_rpc::v1::{DeadNodes, SourceRevision};
 
     use super::*;
 
@@ -601,7 +601,7 @@ mod tests {
                 services_without_others: vec!["x".repeat(9_000), "shop/web".into()],
                 answering: vec!["c".into(); 9_000],
                 links: vec![Default::default(); 9_000],
-                drill: Some(clustermesh_api::v1::DrillReport {
+                drill: Some(clustermesh_rpc::v1::DrillReport {
                     stranded: vec!["shop/web".into(); 9_000],
                     ..Default::default()
                 }),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::v1::{
+use clustermesh_rpc::v1::{
     BgpSession, Conditions, EncryptionReport, PolicyReport, ReachabilityReport, SendingReport,
     SourceRevision,
 };

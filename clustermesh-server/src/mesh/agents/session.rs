@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use clustermesh_api::limits::SESSION_QUEUE_MESSAGES;
-use clustermesh_api::v1::node_session_server::NodeSession;
-use clustermesh_api::v1::{SessionRequest, SessionResponse};
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::node_session_server::NodeSession;
+use clustermesh_rpc::v1::{SessionRequest, SessionResponse};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;

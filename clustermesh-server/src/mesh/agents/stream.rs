@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use clustermesh_api::limits::{MAX_REMOTE_IDENTITIES, MAX_SESSIONS};
-use clustermesh_api::v1::agent_stream_server::SERVICE_NAME;
-use clustermesh_api::v1::{AgentWatchRequest, StreamStart};
 use clustermesh_core::State;
 use clustermesh_core::auth::Access;
 use clustermesh_process::Drain;
+use clustermesh_rpc::v1::agent_stream_server::SERVICE_NAME;
+use clustermesh_rpc::v1::{AgentWatchRequest, StreamStart};
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;

@@ -11,8 +11,8 @@ use clustermesh_api::limits::{
     MAX_CLUSTER_NAME_BYTES, MAX_DNS_LABEL_BYTES, MAX_DNS_SUBDOMAIN_BYTES,
     MAX_FLOW_PAIRS_PER_REPORT, MAX_PROBLEM_BYTES, MAX_TRAFFIC_MINUTES,
 };
-use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, ReportFlows, Requests};
 use clustermesh_raft::ReplicaId;
+use clustermesh_rpc::v1::{ClusterTraffic, FlowEnd, FlowPair, ReportFlows, Requests};
 use parking_lot::Mutex;
 
 use crate::mesh::gossip::wire;

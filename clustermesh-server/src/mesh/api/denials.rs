@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::keys::Kind;
 use clustermesh_api::limits::MAX_DENIALS_PER_CLUSTER;
-use clustermesh_api::v1::{ClusterDenials, Denial, DenialsRequest, DenialsResponse, peer_status};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::Reader as _;
 use clustermesh_mesh::services::denials::{accepted_from_peer, is_enforced_by, shown_to_peer};
 use clustermesh_process::tick::tick;
+use clustermesh_rpc::v1::{ClusterDenials, Denial, DenialsRequest, DenialsResponse, peer_status};
 use prost::Message as _;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;

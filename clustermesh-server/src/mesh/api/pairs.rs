@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::MAX_PEERS;
-use clustermesh_api::v1::pair_end::State;
-use clustermesh_api::v1::{
-    ClusterPairs, MeshStatusResponse, PairsRequest, PairsResponse, PeerStatus, peer_status,
-};
 use clustermesh_client::Client;
 use clustermesh_conditions::pairs::{Ends, accepted_from_peer, bare, own_ends, shown_to_peer};
 use clustermesh_core::auth::Access;
+use clustermesh_rpc::v1::pair_end::State;
+use clustermesh_rpc::v1::{
+    ClusterPairs, MeshStatusResponse, PairsRequest, PairsResponse, PeerStatus, peer_status,
+};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::timeout;

@@ -3,12 +3,12 @@
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{Kind, RecordKey};
 use clustermesh_api::records::{AddressType, Node, Session, SessionState};
-use clustermesh_api::v1::{
-    DrillStatus, EvacuationStatus, MeshStatusResponse, NodeStatus, PeerStatus, node_status,
-};
 use clustermesh_core::State;
 use clustermesh_mesh::evacuation::evacuations;
 use clustermesh_mesh::{Reader, drill, prefix_end};
+use clustermesh_rpc::v1::{
+    DrillStatus, EvacuationStatus, MeshStatusResponse, NodeStatus, PeerStatus, node_status,
+};
 
 use super::Shared;
 use crate::mesh::reader::{LiveReader, StateReader};

@@ -5,10 +5,10 @@ use std::time::Duration;
 use clustermesh_api::keys::{RecordKey, Tree};
 use clustermesh_api::limits::MAX_PROBLEM_BYTES;
 use clustermesh_api::manifest::ManifestKind;
-use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, TrafficRequest, TrafficResponse};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_core::State;
 use clustermesh_core::auth::Access;
+use clustermesh_rpc::v1::{ClusterTraffic, FlowEnd, FlowPair, TrafficRequest, TrafficResponse};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Code, Request, Status};
@@ -160,7 +160,7 @@ fn checked(
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::FlowPair;
+    use clustermesh_rpc::v1::FlowPair;
 
     use super::*;
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::v1::{Denial, MeshStatusResponse};
 use clustermesh_conditions::{Condition, causes};
 use clustermesh_mesh::services::{denials, name_active_clusters, survey};
+use clustermesh_rpc::v1::{Denial, MeshStatusResponse};
 use parking_lot::Mutex;
 
 use super::{PAUSE_FACTOR, PAUSE_MAX};

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::ServerAddresses;
-use clustermesh_api::v1::peer_discovery_client::PeerDiscoveryClient;
-use clustermesh_api::v1::peer_discovery_server::PeerDiscovery;
 use clustermesh_client::Client;
 use clustermesh_mesh::Txn;
 use clustermesh_mesh::peering::addresses::{PeerAddresses, key};
 use clustermesh_process::tick::tick;
+use clustermesh_rpc::v1::ServerAddresses;
+use clustermesh_rpc::v1::peer_discovery_client::PeerDiscoveryClient;
+use clustermesh_rpc::v1::peer_discovery_server::PeerDiscovery;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};

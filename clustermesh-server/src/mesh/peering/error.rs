@@ -1,8 +1,8 @@
 //! Why a connection to a peer was given up.
 
-use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_client::ClientError;
 use clustermesh_mesh::peering::ConfigRefused;
+use clustermesh_rpc::v1::ConnectionFailure;
 use tonic::Status;
 
 /// Why a connection was given up.

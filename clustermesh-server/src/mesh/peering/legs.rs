@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use clustermesh_api::v1::TunnelData;
 use clustermesh_client::Transport;
 use clustermesh_client::tunnel::{MESSAGE_BYTES_MAX, QUEUE_MESSAGES};
+use clustermesh_rpc::v1::TunnelData;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, split};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;

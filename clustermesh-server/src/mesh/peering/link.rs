@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{Client, ClientConfig, ClientError, Route};
 use clustermesh_mesh::peering::PeerCopyState;
 use clustermesh_mesh::peering::addresses::PeerAddresses;
 use clustermesh_process::Backoff;
 use clustermesh_process::tick::tick;
+use clustermesh_rpc::v1::peer_status::State;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 

@@ -7,12 +7,12 @@ use std::error::Error as _;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use clustermesh_api::v1::TunnelData;
-use clustermesh_api::v1::reverse_tunnel_client::ReverseTunnelClient;
 use clustermesh_client::tunnel::MESSAGE_BYTES_MAX;
 use clustermesh_client::{Client, ClientConfig, Route, Transport};
 use clustermesh_process::{Backoff, Tasks};
 use clustermesh_relay::stream::connect_for_tunnels;
+use clustermesh_rpc::v1::TunnelData;
+use clustermesh_rpc::v1::reverse_tunnel_client::ReverseTunnelClient;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};

@@ -9,13 +9,13 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use clustermesh_api::v1::TunnelData;
-use clustermesh_api::v1::reverse_tunnel_client::ReverseTunnelClient;
-use clustermesh_api::v1::reverse_tunnel_server::ReverseTunnel;
 use clustermesh_client::tunnel::{MESSAGE_BYTES_MAX, QUEUE_MESSAGES, copy};
 use clustermesh_client::{Client, ClientConfig, Opening, Route, TlsPaths, Transport};
 use clustermesh_process::tick::tick;
 use clustermesh_process::{Drain, Tasks};
+use clustermesh_rpc::v1::TunnelData;
+use clustermesh_rpc::v1::reverse_tunnel_client::ReverseTunnelClient;
+use clustermesh_rpc::v1::reverse_tunnel_server::ReverseTunnel;
 use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use tokio::io::{DuplexStream, duplex};

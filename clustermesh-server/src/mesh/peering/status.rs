@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::etcd::rpc::RangeRequest;
-use clustermesh_api::v1::ConnectionFailure;
-use clustermesh_api::v1::peer_status::State;
-use clustermesh_api::v1::{PeerStatus, SourceRevision};
 use clustermesh_client::{Client, ClientConfig, ClientError, Route};
+use clustermesh_rpc::v1::ConnectionFailure;
+use clustermesh_rpc::v1::peer_status::State;
+use clustermesh_rpc::v1::{PeerStatus, SourceRevision};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use clustermesh_api::etcd::rpc::{RangeRequest, WatchCreateRequest, WatchResponse};
 use clustermesh_api::keys::{HEARTBEAT_KEY, Kind, SYNCED_PREFIX};
 use clustermesh_api::records::EndpointSlicesExportMode;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{Client, WatchStream};
 use clustermesh_core::limits::VERSION_OVERHEAD_BYTES;
 use clustermesh_mesh::peering::aliases::Need;
@@ -16,6 +15,7 @@ use clustermesh_mesh::peering::{
     ConfigRefused, Ingested, PeerChange, PeerCopyState, StoreShare, aliases, copied_config, pins,
 };
 use clustermesh_mesh::{Reader, Txn, prefix_end};
+use clustermesh_rpc::v1::peer_status::State;
 use futures_util::FutureExt;
 use tokio::time::Instant;
 use tonic::Code;

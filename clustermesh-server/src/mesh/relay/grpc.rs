@@ -2,9 +2,9 @@
 
 use std::task::{Context, Poll};
 
-use clustermesh_api::v1::RelayMessage;
-use clustermesh_api::v1::relay_server::SERVICE_NAME;
 use clustermesh_client::relay::MESSAGE_BYTES_MAX;
+use clustermesh_rpc::v1::RelayMessage;
+use clustermesh_rpc::v1::relay_server::SERVICE_NAME;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 use tonic::body::Body;

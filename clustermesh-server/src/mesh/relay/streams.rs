@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use clustermesh_api::v1::{RelayDatagram, RelayLink, RelayLinks, RelayMessage, RelayUdpOffer};
 use clustermesh_relay::hop::Hop;
 use clustermesh_relay::stream::{Bundle, Queue};
 use clustermesh_relay::udp::{Batch, Flow, Socket};
 use clustermesh_relay_core::switch::{Dropped, OWN_LINK, Party, StreamId, Switch};
 use clustermesh_relay_core::wire::{Devices, Greeter, Label, Tag, binding_response, runs, tag_of};
+use clustermesh_rpc::v1::{RelayDatagram, RelayLink, RelayLinks, RelayMessage, RelayUdpOffer};
 use tokio::sync::Notify;
 
 use crate::metrics::{ClusterLabels, ReasonLabels, RelayMetrics};

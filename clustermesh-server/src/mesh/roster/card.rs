@@ -1,10 +1,10 @@
 //! This cluster's CAs and entry points, and the checks of other clusters' CAs.
 
-use clustermesh_api::v1::MemberCard;
 use clustermesh_ca::{Bundle, Certificate};
 use clustermesh_client::trust::read;
 use clustermesh_mesh::roster::{Card, Newcomer};
 use clustermesh_process::tls::strangers::issuing_authority;
+use clustermesh_rpc::v1::MemberCard;
 use tonic::Status;
 
 use crate::config::Config;

@@ -7,12 +7,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_api::v1::admission_server::{Admission, AdmissionServer};
-use clustermesh_api::v1::{RedeemRequest, RosterClaims, StandingRequest, StandingResponse};
 use clustermesh_mesh::roster::{Membership, RosterError};
 use clustermesh_process::ServerTls;
 use clustermesh_process::permits::Permits;
 use clustermesh_raft::wall_clock;
+use clustermesh_rpc::v1::admission_server::{Admission, AdmissionServer};
+use clustermesh_rpc::v1::{RedeemRequest, RosterClaims, StandingRequest, StandingResponse};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;

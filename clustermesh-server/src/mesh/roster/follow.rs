@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow};
 use clustermesh_api::limits::MAX_FOUNDERS;
 use clustermesh_api::roster::Incarnation;
-use clustermesh_api::v1::{ConnectionFailure, MemberCard, StandingRequest};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::roster::{
@@ -15,6 +14,7 @@ use clustermesh_conditions::catalogue::roster::{
 };
 use clustermesh_mesh::roster::{Claims, Membership};
 use clustermesh_process::{Backoff, KnownAuthority, TaskGroup};
+use clustermesh_rpc::v1::{ConnectionFailure, MemberCard, StandingRequest};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use clustermesh_api::records::Timestamp;
 use clustermesh_api::roster::{MeshToken, MeshTokenError};
-use clustermesh_api::v1::admission_client::AdmissionClient;
-use clustermesh_api::v1::{ConnectionFailure, RedeemRequest};
 use clustermesh_client::ClientError;
 use clustermesh_client::roster::admission;
 use clustermesh_conditions::catalogue::roster::JOIN_FAILS;
 use clustermesh_mesh::roster::{Claims, Membership, Newcomer, RosterError, check_fit};
 use clustermesh_process::tls::member_name;
 use clustermesh_process::{Backoff, KnownAuthority};
+use clustermesh_rpc::v1::admission_client::AdmissionClient;
+use clustermesh_rpc::v1::{ConnectionFailure, RedeemRequest};
 use futures_util::future::select_ok;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;

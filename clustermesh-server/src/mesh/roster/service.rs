@@ -5,18 +5,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clustermesh_api::limits::{INVITATION_TTL_DEFAULT_SECONDS, INVITATION_TTL_MAX_SECONDS};
 use clustermesh_api::roster::{Member, MeshToken, MeshTokenError};
-use clustermesh_api::v1::edit_roster_request::Edit;
-use clustermesh_api::v1::roster_status::State;
-use clustermesh_api::v1::{
+use clustermesh_ca::Bundle;
+use clustermesh_core::auth::Access;
+use clustermesh_mesh::roster::{Invitation, Membership, RosterError, inherited};
+use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority};
+use clustermesh_rpc::v1::edit_roster_request::Edit;
+use clustermesh_rpc::v1::roster_status::State;
+use clustermesh_rpc::v1::{
     ClusterInvitation, DescribeRosterRequest, EditRosterRequest, FollowRosterRequest, GroupLink,
     InitMeshRequest, InviteClusterRequest, InviteClusterResponse, JoinMeshRequest,
     LeaveMeshRequest, MemberCard, ReportCardResponse, ResignRequest, ResignResponse,
     RevokeInvitationRequest, RosterClaims, RosterMember, RosterStatus, roster_server,
 };
-use clustermesh_ca::Bundle;
-use clustermesh_core::auth::Access;
-use clustermesh_mesh::roster::{Invitation, Membership, RosterError, inherited};
-use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority};
 use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, unfold};
 use tonic::{Request, Response, Status};

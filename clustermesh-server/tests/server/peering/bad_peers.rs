@@ -14,8 +14,8 @@ use clustermesh_api::etcd::rpc::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest,
     TxnResponse, WatchRequest, WatchResponse,
 };
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_process::ServerTls;
+use clustermesh_rpc::v1::peer_status::State;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};

@@ -1,6 +1,6 @@
 //! Records of a peer that must not be copied, and how they are reported.
 
-use clustermesh_api::v1::peer_status::State;
+use clustermesh_rpc::v1::peer_status::State;
 
 use super::{
     COPY, address, delete, node, until_gone, until_state, until_there, with_a_node, write,

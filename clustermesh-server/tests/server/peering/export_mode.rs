@@ -8,9 +8,9 @@ use clustermesh_api::records::{
     ClusterConfig, ClusterService, Endpoint, EndpointSlice, EndpointSlicesExportMode,
     SERVICE_NAME_LABEL,
 };
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{AgentWatch, Client};
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::peer_status::State;
 
 use super::{until_gone, until_state, until_there, with_a_node};
 use crate::support::{Cluster, Pki, soon};

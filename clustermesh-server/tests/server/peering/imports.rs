@@ -1,8 +1,8 @@
 //! ServiceImportPolicies change a stored copy, also while the peer is unreachable, and across restarts.
 
 use clustermesh_api::records::EXCLUDED_LABEL;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::Client;
+use clustermesh_rpc::v1::peer_status::State;
 
 use super::{behind, until_state, with_a_node, write};
 use crate::support::{Gate, Pki, until};

@@ -1,8 +1,8 @@
 //! Two clusters whose pods have the same IPv4 range.
 
-use clustermesh_api::v1::PeerStatus;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::Client;
+use clustermesh_rpc::v1::PeerStatus;
+use clustermesh_rpc::v1::peer_status::State;
 
 use super::{address, until_gone, until_state, until_there, with_a_node, write};
 use crate::support::{Cluster, Pki, soon};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use clustermesh_api::v1::peer_status::State;
+use clustermesh_rpc::v1::peer_status::State;
 
 use super::{COPY, address, node, until_gone, until_state, until_there, with_a_node, write};
 use crate::support::{Cluster, Pki};

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::{RelayDatagram, RelayDevice, RelayMessage, RelayUdpOffer};
 use clustermesh_process::budget::Budget;
 use clustermesh_relay::stream::{Incoming, LANE_METADATA, Queue, open};
 use clustermesh_relay_core::channels::Channels;
 use clustermesh_relay_core::wire::{Greeter, Label};
+use clustermesh_rpc::v1::{RelayDatagram, RelayDevice, RelayMessage, RelayUdpOffer};
 use tokio::net::UdpSocket;
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::peer_status::State;
+use clustermesh_rpc::v1::peer_status::State;
 
 use super::{node, until_state, with_a_node, write};
 use crate::support::{Cluster, Pki, soon, until};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::TunnelData;
-use clustermesh_api::v1::reverse_tunnel_client::ReverseTunnelClient;
+use clustermesh_rpc::v1::TunnelData;
+use clustermesh_rpc::v1::reverse_tunnel_client::ReverseTunnelClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::Code;

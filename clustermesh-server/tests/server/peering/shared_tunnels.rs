@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::reverse_tunnel_client::ReverseTunnelClient;
-use clustermesh_api::v1::{RelayDatagram, RelayMessage, TunnelData};
 use clustermesh_process::budget::Budget;
 use clustermesh_relay::stream::{Incoming, Queue, open};
+use clustermesh_rpc::v1::reverse_tunnel_client::ReverseTunnelClient;
+use clustermesh_rpc::v1::{RelayDatagram, RelayMessage, TunnelData};
 use tonic::{Code, Request};
 
 use super::reverse::{DIALS_IN, until_link};

@@ -7,9 +7,9 @@ use clustermesh_api::etcd::rpc::{
     RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchResponse, request_op,
 };
 use clustermesh_api::keys::prefix_end;
-use clustermesh_api::v1::ObjectRef;
-use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{Client, WatchStream};
+use clustermesh_rpc::v1::ObjectRef;
+use clustermesh_rpc::v1::peer_status::State;
 
 use super::{address, delete, until_gone, until_state, until_there, with_a_node, write};
 use crate::support::{Cluster, Pki, put, soon};

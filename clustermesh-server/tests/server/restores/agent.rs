@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::ledger::Ledger;
 use clustermesh_api::manifest::PolicyType;
-use clustermesh_api::v1::AgentWatchRequest;
 use clustermesh_core::{EventKind, State};
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::kernel::tables::Tables;
@@ -18,6 +17,7 @@ use clustermesh_node_core::{
     ABSENCE_GRACE_MS, EncryptionSettings, IPCACHE_WANTED_MAX, Model, Observation, Settings,
     UnderlayPath,
 };
+use clustermesh_rpc::v1::AgentWatchRequest;
 use clustermesh_server::mesh::agents::listing::{can_resume, fed_versions, is_rolled_back};
 
 pub(super) struct Agent {

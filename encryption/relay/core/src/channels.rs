@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use clustermesh_api::v1::RelayDatagram;
+use clustermesh_rpc::v1::RelayDatagram;
 
 use crate::switch::is_probe;
 use crate::wire::{GREETING_BYTES, Greeter, Label, NAME_BYTES_MAX, Tag};

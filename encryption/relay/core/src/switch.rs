@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clustermesh_api::v1::RelayDatagram;
+use clustermesh_rpc::v1::RelayDatagram;
 
 use crate::probe::{PROBE_BYTES_MAX, sender_of};
 use crate::rate::Bucket;

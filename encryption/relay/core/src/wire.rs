@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use clustermesh_api::v1::RelayDevice;
+use clustermesh_rpc::v1::RelayDevice;
 use ring::hmac::{self, HMAC_SHA256};
 
 const TRANSPORT: u8 = 4;

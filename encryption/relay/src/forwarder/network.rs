@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use clustermesh_api::v1::{RelayDatagram, RelayLink, RelayMessage};
 use clustermesh_relay_core::chooser::{Link, Path};
 use clustermesh_relay_core::switch::OWN_LINK;
 use clustermesh_relay_core::wire::{
     Greeter, Label, Nonce, Tag, binding_request, bound_address, runs,
 };
+use clustermesh_rpc::v1::{RelayDatagram, RelayLink, RelayMessage};
 use tokio::sync::Notify;
 
 use super::feed::{Device, Settings};

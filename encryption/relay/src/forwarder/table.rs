@@ -5,13 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use clustermesh_api::v1::RelayDatagram;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_relay_core::chooser::{Chooser, Link, NARROW_BYTES, Path, Size};
 use clustermesh_relay_core::frame::Frame;
 use clustermesh_relay_core::probe::{Probe, Sender, sender_of};
 use clustermesh_relay_core::shape::Shape;
 use clustermesh_relay_core::wire::runs;
+use clustermesh_rpc::v1::RelayDatagram;
 use tokio::sync::{Notify, mpsc};
 
 use super::feed::{ALIAS_MASK, ALIASES, Chosen, Counts, Device, Event};
@@ -502,8 +502,8 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{RelayLink, RelayLinks, RelayMessage};
     use clustermesh_process::budget::Budget;
+    use clustermesh_rpc::v1::{RelayLink, RelayLinks, RelayMessage};
 
     use super::*;
     use crate::forwarder::feed::{Keys, Settings};

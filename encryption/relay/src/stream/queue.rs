@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use clustermesh_api::v1::{RelayDatagram, RelayMessage};
 use clustermesh_process::budget::{Budget, Reserved, Share};
 use clustermesh_relay_core::channels::Channels;
 use clustermesh_relay_core::fair::{FairQueue, Verdict};
@@ -16,6 +15,7 @@ use clustermesh_relay_core::pulse::TRAFFIC_BATCHES_MIN;
 use clustermesh_relay_core::reorder::Numbers;
 use clustermesh_relay_core::switch::is_probe;
 use clustermesh_relay_core::window::Window;
+use clustermesh_rpc::v1::{RelayDatagram, RelayMessage};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;

@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_api::v1::RelayMessage;
 use clustermesh_process::budget::{Budget, Reserved};
 use clustermesh_process::tick::next_tick;
 use clustermesh_relay_core::pulse::{IDLE_TICK, Pulse};
 use clustermesh_relay_core::reorder::Reorder;
+use clustermesh_rpc::v1::RelayMessage;
 use tokio::sync::mpsc;
 use tokio::time::{sleep_until, timeout};
 use tonic::{Status, Streaming};

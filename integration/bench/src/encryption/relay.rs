@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_api::v1::RelayMessage;
 use clustermesh_client::{Client, ClientConfig, TlsPaths};
 use clustermesh_integration::compare::{Figure, Named, Series, Target, alone};
 use clustermesh_integration::lab::host::{ip_batch, netns_path};
@@ -13,6 +12,7 @@ use clustermesh_integration::scenario::behind_nat::{config, freeze_each_relay, s
 use clustermesh_integration::scenario::encrypted::{PORT, pods};
 use clustermesh_process::budget::Budget;
 use clustermesh_relay::stream::{open, receive};
+use clustermesh_rpc::v1::RelayMessage;
 use nix::unistd::Pid;
 use tokio::task::JoinSet;
 

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clustermesh_api::etcd::mvcc::event::EventType;
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::session_request::Message as Request;
-use clustermesh_api::v1::session_response::Message as Response;
-use clustermesh_api::v1::{
+use clustermesh_client::{Client, ClientConfig, NodeSession};
+use clustermesh_ebpf_abi::LAYOUT_VERSION;
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::session_request::Message as Request;
+use clustermesh_rpc::v1::session_response::Message as Response;
+use clustermesh_rpc::v1::{
     AgentWatchRequest, AgentWatchResponse, Heartbeat, Hello, ReportApplied, SourceRevision,
     Watermark,
 };
-use clustermesh_client::{Client, ClientConfig, NodeSession};
-use clustermesh_ebpf_abi::LAYOUT_VERSION;
 use prost::Message as _;
 
 use super::records::{Cluster, OWN_ID, moved_at_us};

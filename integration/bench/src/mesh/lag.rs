@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use clustermesh_api::v1::{PeerStatus, peer_status};
 use clustermesh_client::Client;
 use clustermesh_integration::compare::{Figure, Named, Target, alone};
 use clustermesh_integration::judges::group::own_addresses;
 use clustermesh_integration::scenario::NAMESPACE;
+use clustermesh_rpc::v1::{PeerStatus, peer_status};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use nix::unistd::Pid;
 use serde_json::json;

@@ -4,8 +4,6 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail};
-use clustermesh_api::v1::AgentWatchRequest;
-use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_client::{Client, ClientConfig};
 use clustermesh_ebpf_abi::IdentitySplit;
 use clustermesh_node_core::decode::Decoder;
@@ -16,6 +14,8 @@ use clustermesh_node_core::records::ClusterName;
 use clustermesh_node_core::{
     EncryptionSettings, IPCACHE_WANTED_MAX, Model, Settings, UnderlayPath,
 };
+use clustermesh_rpc::v1::AgentWatchRequest;
+use clustermesh_rpc::v1::agent_watch_response::Message;
 
 use super::records::{Cluster, OWN_ID};
 use super::site::CLUSTER;

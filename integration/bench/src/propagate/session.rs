@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use clustermesh_api::v1::session_request::Message as Request;
-use clustermesh_api::v1::session_response::Message as Response;
-use clustermesh_api::v1::{DeleteEndpoint, Heartbeat, Hello, UpsertEndpoint};
 use clustermesh_client::{Client, NodeSession};
 use clustermesh_ebpf_abi::LAYOUT_VERSION;
+use clustermesh_rpc::v1::session_request::Message as Request;
+use clustermesh_rpc::v1::session_response::Message as Response;
+use clustermesh_rpc::v1::{DeleteEndpoint, Heartbeat, Hello, UpsertEndpoint};
 use nix::sys::signal::Signal;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_client::enrolment::{Enrolling, enrol};
 use clustermesh_client::{JoinToken, TlsPaths};
 use clustermesh_process::KnownAuthority;
+use clustermesh_rpc::v1::enrol_request::Proof;
 use futures_util::future::join_all;
 use serde_json::Value;
 

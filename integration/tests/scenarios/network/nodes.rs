@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::v1::refused::Reason;
-use clustermesh_api::v1::session_request::Message as Asked;
-use clustermesh_api::v1::session_response::Message as Answer;
-use clustermesh_api::v1::{Hello, UpsertEndpoint};
 use clustermesh_client::Client;
 use clustermesh_integration::lab::Lab;
 use clustermesh_integration::lab::host::{command_in, run, sh};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::scenario::{NAMESPACE, one_cluster, until, workload};
+use clustermesh_rpc::v1::refused::Reason;
+use clustermesh_rpc::v1::session_request::Message as Asked;
+use clustermesh_rpc::v1::session_response::Message as Answer;
+use clustermesh_rpc::v1::{Hello, UpsertEndpoint};
 use nix::sys::signal::Signal;
 
 async fn metric(lab: &Lab, line_start: &str) -> f64 {

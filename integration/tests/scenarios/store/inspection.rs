@@ -1,9 +1,9 @@
 //! `log-level`, `config` and `history` on real processes: who may ask, and that no secret comes back.
 
 use anyhow::{Result, ensure};
-use clustermesh_api::v1::{HistoryRequest, InspectionRequest};
 use clustermesh_integration::lab::host::sh;
 use clustermesh_integration::scenario::{one_cluster, until};
+use clustermesh_rpc::v1::{HistoryRequest, InspectionRequest};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 

@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use clustermesh_api::ledger::RESERVED_PREFIX;
-use clustermesh_api::v1::HistoryRequest;
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::sh;
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
 use clustermesh_integration::older;
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use clustermesh_rpc::v1::HistoryRequest;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 

@@ -140,7 +140,7 @@ fn a_result_names_host_end_container_end_addresses_and_routes() {
         pod_uid: String::new(),
     };
     let response = CniAddResponse {
-        addresses: vec![clustermesh_api::v1::CniAddress {
+        addresses: vec![clustermesh_rpc::v1::CniAddress {
             address: "10.1.0.4/32".to_owned(),
             gateway: "10.1.0.1".to_owned(),
         }],
@@ -148,7 +148,7 @@ fn a_result_names_host_end_container_end_addresses_and_routes() {
         host_mac: "02:00:00:00:00:01".to_owned(),
         container_mac: "02:00:00:00:00:02".to_owned(),
         mtu: 1450,
-        routes: vec![clustermesh_api::v1::CniRoute {
+        routes: vec![clustermesh_rpc::v1::CniRoute {
             destination: "0.0.0.0/0".to_owned(),
             gateway: "10.1.0.1".to_owned(),
         }],

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::v1::Problem;
+use clustermesh_api::facts::Problem;
 
 use super::Model;
 use crate::refused::{Item, Reason, Refusal};

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use clustermesh_api::facts::denial::Reason;
 use clustermesh_api::manifest::PolicyType;
-use clustermesh_api::v1::denial::Reason;
 use clustermesh_ebpf_abi::{
     DENIED_BY_POLICY, DENIED_MTLS_REQUIRED, DENIED_NO_PROXY, DIRECTION_EGRESS, DeniedCall,
     POLICED_MTLS, POLICED_PROXIED,

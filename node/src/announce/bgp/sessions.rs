@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use clustermesh_api::bgp::{
     Drain, ESTABLISHED, LearntRoute, Neighbor, SessionReport, SessionReports,
 };
-use clustermesh_api::v1::{BgpRoute, BgpSession};
 use clustermesh_node_core::announce::bgp::MissingPassword;
+use clustermesh_rpc::v1::{BgpRoute, BgpSession};
 use ipnetwork::IpNetwork;
 
 use crate::netlink::NextHops;

@@ -9,11 +9,11 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use clustermesh_api::v1::Membership;
 use clustermesh_client::referral;
 use clustermesh_ebpf::abi::{PROBE_MARK, REFERRAL_PORT};
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{LastFault, Listener};
+use clustermesh_rpc::v1::Membership;
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
 use socket2::SockRef;

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::Node;
-use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_client::probe_servers;
 use clustermesh_node_core::membership::Learnt;
+use clustermesh_rpc::v1::agent_watch_response::Message;
 use rand::seq::SliceRandom as _;
 use tracing::debug;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use clustermesh_api::v1::Heartbeat;
+use clustermesh_rpc::v1::Heartbeat;
 
 /// Limit of unanswered heartbeats that are remembered. A server without a leader answers none.
 const WAITING_MAX: usize = 64;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
-use clustermesh_api::v1::session_request::Message as Request;
-use clustermesh_api::v1::session_response::Message as Response;
-use clustermesh_api::v1::{DeleteEndpoint, SyncEndpoints, UpsertEndpoint};
 use clustermesh_node_core::endpoints::ipam::Attachment;
+use clustermesh_rpc::v1::session_request::Message as Request;
+use clustermesh_rpc::v1::session_response::Message as Response;
+use clustermesh_rpc::v1::{DeleteEndpoint, SyncEndpoints, UpsertEndpoint};
 use tracing::warn;
 
 use crate::base::state::StoredEndpoint;
@@ -228,7 +228,7 @@ fn upsert(request_id: u64, endpoint: &StoredEndpoint) -> UpsertEndpoint {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{Ack, Refused};
+    use clustermesh_rpc::v1::{Ack, Refused};
 
     use super::*;
     use crate::fixture::stored_pod;

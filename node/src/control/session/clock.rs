@@ -1,8 +1,8 @@
 //! Compares this node's clock with the server's. Each heartbeat has the time, and the server answers only while its own differs.
 
-use clustermesh_api::v1::Heartbeat;
 use clustermesh_conditions::clock::{ahead_seconds, condition};
 use clustermesh_process::clock::unix_ms;
+use clustermesh_rpc::v1::Heartbeat;
 
 use crate::contract::findings::Findings;
 

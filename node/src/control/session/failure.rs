@@ -1,11 +1,11 @@
 //! Names the reason why a session has ended, by the type of its error.
 
-use clustermesh_api::v1::Refused;
-use clustermesh_api::v1::refused::Reason;
 use clustermesh_client::ClientError;
 use clustermesh_conditions::catalogue::agent::{SESSION_LOST, SESSION_MISMATCH, SESSION_REFUSED};
 use clustermesh_conditions::catalogue::doctor::JOIN_AGAIN;
 use clustermesh_conditions::{Condition, handshake};
+use clustermesh_rpc::v1::Refused;
+use clustermesh_rpc::v1::refused::Reason;
 use tonic::Code;
 
 /// The server has answered, and there is no session all the same.

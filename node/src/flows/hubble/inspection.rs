@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use clustermesh_api::v1::inspection_server::Inspection;
-use clustermesh_api::v1::{InspectionRequest, InspectionResponse};
 use clustermesh_process::inspect;
+use clustermesh_rpc::v1::inspection_server::Inspection;
+use clustermesh_rpc::v1::{InspectionRequest, InspectionResponse};
 use tonic::{Request, Response, Status};
 
 use crate::base::config::Config;

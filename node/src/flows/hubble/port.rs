@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::names::hubble_server_name;
-use clustermesh_api::v1::inspection_server::InspectionServer;
 use clustermesh_process::permits::Permits;
 use clustermesh_process::{
     CertificateSubject, Drain, Listener, Organisation, ServerTls, TlsConnection,
 };
+use clustermesh_rpc::v1::inspection_server::InspectionServer;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;

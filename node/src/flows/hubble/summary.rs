@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use clustermesh_api::v1::ReportFlows;
 use clustermesh_observer::{FlowAggregates, FlowNames, Seen};
+use clustermesh_rpc::v1::ReportFlows;
 
 /// Flows since the last report. Clones share them.
 #[derive(Clone)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clustermesh_api::v1::Condition;
+use clustermesh_api::facts::Condition;
 
 use super::Objects;
 use crate::note::Note;

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use clustermesh_api::ledger::Owner;
-use clustermesh_api::v1::Hello;
+use clustermesh_rpc::v1::Hello;
 
 use super::*;
 use crate::allocate::{is_preempted, plan_pod_cidrs, pod_cidr_usage};

@@ -1,7 +1,7 @@
 //! A machine and a pod, or a machine and a node, that want one name.
 
 use clustermesh_api::records::IpIdentityPair;
-use clustermesh_api::v1::ObjectRef;
+use clustermesh_rpc::v1::ObjectRef;
 
 use super::*;
 use crate::claims::{ClaimError, NodeMemo, plan_upsert};

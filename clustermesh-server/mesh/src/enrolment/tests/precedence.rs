@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::records::{AddressType, Node};
-use clustermesh_api::v1::Hello;
+use clustermesh_rpc::v1::Hello;
 use proptest::prelude::*;
 
 use super::*;

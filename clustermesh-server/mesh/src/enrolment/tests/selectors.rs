@@ -2,7 +2,7 @@
 
 use clustermesh_api::manifest::{KIND_EGRESS_GATEWAY_POLICY, StoredEgressGatewayPolicy};
 use clustermesh_api::records::{HOST_NAME_LABEL, Node, ZONE_LABEL};
-use clustermesh_api::v1::ObjectRef;
+use clustermesh_rpc::v1::ObjectRef;
 use serde_json::{Value, json};
 
 use super::*;

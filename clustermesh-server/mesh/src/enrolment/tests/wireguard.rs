@@ -1,7 +1,7 @@
 //! Machines and nodes that name each other's WireGuard keys.
 
 use clustermesh_api::records::Node;
-use clustermesh_api::v1::{Hello, WireguardKey, WireguardKeys};
+use clustermesh_rpc::v1::{Hello, WireguardKey, WireguardKeys};
 
 use super::*;
 use crate::claims::{ClaimError, plan_hello_from};

@@ -1,7 +1,7 @@
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::mvcc::{Event, KeyValue};
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{Events, Listing, Progress, StreamStart, Watermark};
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::{Events, Listing, Progress, StreamStart, Watermark};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -187,7 +187,7 @@ fn start(full_listing: bool, peers: &[&str]) -> Message {
 }
 
 fn watermark(store_id: u64, revision: i64) -> Message {
-    Message::Watermarks(clustermesh_api::v1::Watermarks {
+    Message::Watermarks(clustermesh_rpc::v1::Watermarks {
         watermarks: vec![Watermark {
             cluster: "c2".to_owned(),
             store_id,

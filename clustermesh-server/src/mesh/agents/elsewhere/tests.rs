@@ -1,6 +1,6 @@
 use super::super::registry::Registry;
 use super::*;
-use clustermesh_api::v1::{
+use clustermesh_rpc::v1::{
     EncryptionReport, PathReport, ReachabilityReport, ReportApplied, SendingReport, SourceRevision,
 };
 

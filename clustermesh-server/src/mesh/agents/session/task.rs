@@ -10,10 +10,6 @@ use clustermesh_api::limits::{
     SESSION_TTL_MIN_SECONDS,
 };
 use clustermesh_api::records::SessionState;
-use clustermesh_api::v1::refused::Reason;
-use clustermesh_api::v1::session_request::Message as Asked;
-use clustermesh_api::v1::session_response::Message as Answer;
-use clustermesh_api::v1::{Ack, Hello, Refused, SessionRequest, SessionResponse, Welcome};
 use clustermesh_conditions::clock;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::{Plan, is_preempted};
@@ -23,6 +19,10 @@ use clustermesh_mesh::claims::{
 };
 use clustermesh_mesh::enrolment::{check_certificate, plan_await_address, plan_take_name};
 use clustermesh_process::release::{OLDEST_MEMBER, is_too_old};
+use clustermesh_rpc::v1::refused::Reason;
+use clustermesh_rpc::v1::session_request::Message as Asked;
+use clustermesh_rpc::v1::session_response::Message as Answer;
+use clustermesh_rpc::v1::{Ack, Hello, Refused, SessionRequest, SessionResponse, Welcome};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use parking_lot::Mutex;

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::session_request::Message as Request;
-use clustermesh_api::v1::session_response::Message as Response;
-use clustermesh_api::v1::{
+use clustermesh_client::{Client, NodeSession, ReportPacer};
+use clustermesh_ebpf_abi::LAYOUT_VERSION;
+use clustermesh_integration::scenario::NAMESPACE;
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::session_request::Message as Request;
+use clustermesh_rpc::v1::session_response::Message as Response;
+use clustermesh_rpc::v1::{
     AgentWatchRequest, DeleteEndpoint, EncryptionReport, Heartbeat, Hello, PathReport,
     PolicyReport, ReachabilityReport, RemoteIdentities, ReportApplied, SendingReport,
     SourceRevision, SyncEndpoints, UpsertEndpoint, Watermark, WireguardKey, WireguardKeys,
 };
-use clustermesh_client::{Client, NodeSession, ReportPacer};
-use clustermesh_ebpf_abi::LAYOUT_VERSION;
-use clustermesh_integration::scenario::NAMESPACE;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 

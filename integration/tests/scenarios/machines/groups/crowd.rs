@@ -6,15 +6,15 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 use clustermesh_api::limits::SESSION_TTL_MAX_SECONDS;
-use clustermesh_api::v1::enrol_request::Proof;
-use clustermesh_api::v1::session_response::Message;
-use clustermesh_api::v1::{Heartbeat, Hello, session_request};
 use clustermesh_client::enrolment::{Enrolling, enrol};
 use clustermesh_client::{Client, ClientConfig, JoinToken, NodeSession, TlsPaths};
 use clustermesh_integration::lab::host::{netns_path, sh};
 use clustermesh_integration::lab::tap::in_netns;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::until;
+use clustermesh_rpc::v1::enrol_request::Proof;
+use clustermesh_rpc::v1::session_response::Message;
+use clustermesh_rpc::v1::{Heartbeat, Hello, session_request};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::Value;
 use tokio::process::Command;

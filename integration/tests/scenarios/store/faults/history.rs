@@ -4,7 +4,6 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use clustermesh_api::v1::{HistoryRequest, HistoryResponse};
 use clustermesh_integration::lab::LabConfig;
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::machine::Machine;
@@ -12,6 +11,7 @@ use clustermesh_integration::older;
 use clustermesh_integration::scenario::http::add_api;
 use clustermesh_integration::scenario::until;
 use clustermesh_power::mount::PowerDisk;
+use clustermesh_rpc::v1::{HistoryRequest, HistoryResponse};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 

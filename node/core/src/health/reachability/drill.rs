@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use clustermesh_api::facts::DrillReport;
 use clustermesh_api::limits::MAX_DRILL_SERVICES_NAMED;
-use clustermesh_api::v1::DrillReport;
 
 use super::knocks::TCP_PROBE_WAIT_MS;
 use super::{DeadNodes, NodeName, Reachability, Target};

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::v1::LinkReport;
+use clustermesh_api::facts::LinkReport;
 
 use super::Reachability;
 

@@ -1,6 +1,6 @@
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use clustermesh_api::v1::LinkReport;
+use clustermesh_api::facts::LinkReport;
 use proptest::prelude::{ProptestConfig, prop_assert, proptest};
 
 use super::{IpAddr, World, address};

@@ -5,9 +5,9 @@ use std::io::{self, Read as _};
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::etcd::mvcc::KeyValue;
-use crate::limits::MAX_GRPC_CLIENT_RECV_BYTES;
 use crate::v1::Listing;
+use clustermesh_api::etcd::mvcc::KeyValue;
+use clustermesh_api::limits::MAX_GRPC_CLIENT_RECV_BYTES;
 
 const ZSTD_LEVEL: i32 = 1;
 
