@@ -49,6 +49,7 @@ done
 for crate in core node-core kubernetes-core proxy; do
     independent "clustermesh-$crate" clustermesh-rpc "each edit of our own protobuf would rebuild it"
 done
+independent clustermesh-node clustermesh-mesh "each edit of the server's decisions would rebuild it"
 independent clustermesh-cli clustermesh-kubernetes "each edit of the controller would rebuild it"
 independent clustermesh-integration 'clustermesh-(conditions|mesh|node-core)' "each edit there would rebuild the lab and all scenarios"
 exit "$status"

@@ -1,4 +1,4 @@
-//! Pure mesh decisions: allocation, claims, service join, copies of other clusters.
+//! Pure mesh decisions: allocation, claims, service join.
 //!
 //! Everything here reads a [`Reader`] of the store and returns a [`Txn`] (or a list of changes) to be proposed. Guards in
 //! the transaction say what must still be true when it is applied; if one fails, the leader plans again. Time is a
@@ -8,7 +8,6 @@
 //! catches up from the store's history. Large plans are carried out in steps of bounded size.
 
 pub mod active_cluster;
-pub mod address;
 pub mod agent_versions;
 pub mod allocate;
 pub mod claims;
@@ -23,30 +22,25 @@ pub mod evacuation;
 pub mod exported_hosts;
 pub mod load_balancer;
 pub mod manifests;
-pub mod peering;
 pub mod rollout;
 pub mod roster;
 pub mod services;
-pub mod settings;
 pub mod spiffe;
 pub mod store_copy;
 pub mod trust;
 pub mod unsupported_rules;
 
 mod agent_programs;
-mod block_index;
-mod draft;
 mod holders;
-mod identity_usage;
 mod index;
-mod keys;
 mod members;
-mod reader;
 mod sessions;
-mod step;
 #[cfg(test)]
 mod test_support;
-mod txn;
+
+pub use clustermesh_keyspace::address;
+use clustermesh_keyspace::{block_index, draft, identity_usage, keys, reader, step, txn};
+pub use clustermesh_peering::{self as peering, settings};
 
 pub use block_index::BlockIndex;
 pub use draft::Draft;

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use clustermesh_api::records::{JwtKey, SpiffeRoot};
 use clustermesh_ca::{ChainError, JwtKeyError, JwtSigner, WorkloadAuthority, public_key_of};
-use clustermesh_mesh::spiffe::check_bundle;
+use clustermesh_mesh::peering::bundle::check_bundle;
 use clustermesh_mesh::spiffe::rotation::Signer;
 use clustermesh_process::clock::unix_seconds;
 use rustls_pki_types::CertificateDer;

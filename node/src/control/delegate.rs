@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::agent::{PEER_UNREADABLE, READS_FROM_PEER};
-use clustermesh_mesh::peering::{DelegateCopies, Handover, PeerChange, Position};
 use clustermesh_node_core::policy::RemoteSet;
+use clustermesh_peering::{DelegateCopies, Handover, PeerChange, Position};
 use clustermesh_rpc::v1::Watermark;
 use clustermesh_rpc::v1::agent_watch_response::Message;
 use futures_util::StreamExt as _;

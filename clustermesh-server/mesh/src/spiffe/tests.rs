@@ -1,12 +1,16 @@
 use std::collections::BTreeMap;
 
-use clustermesh_api::records::{ClusterConfig, Published, SpiffeTrust};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use clustermesh_api::limits::MAX_SPIFFE_ROOTS;
+use clustermesh_api::records::{ClusterConfig, JwtKey, Published, SpiffeRoot, SpiffeTrust};
 use proptest::prelude::*;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, PublicKeyData as _, SanType};
 use serde_json::json;
 
 use super::*;
 use crate::enrolment::{Redemption, TokenRecord, plan_create_token, plan_redeem};
+use crate::peering::bundle::BundleError;
 use crate::peering::{accept_config, copied_config};
 use crate::test_support::{Lab, commit, with, workload};
 
