@@ -132,11 +132,8 @@ setup-package: ## Install rpm, and root file systems of Debian 12 and 13, for `m
 
 peers: references ## The earlier name of references
 
-older: setup-demo ## Build the programs of all releases, from which upgrades are tested (older-0.2.0: of one)
+older: setup-demo ## Build the programs of the last release, from which upgrades are tested
 	$(STEP) "building the released programs" integration/older/build.sh
-
-older-%: setup-demo
-	$(STEP) "building the programs of $*" integration/older/build.sh $*
 
 WORKSPACE := --locked --workspace --exclude clustermesh-ebpf-programs
 
@@ -237,7 +234,7 @@ $(AREAS:%=test-%): test-%:
 area-encryption area-machines area-network area-policy area-store: references
 area-encryption area-network: layout-next
 area-policy: http-clients
-area-machines area-package area-store area-upgrade: older
+area-egress area-machines area-package area-store area-upgrade: older
 # Only its demo rows use the release.
 area-kube: $(if $(IN_TURN),,older)
 area-package: setup-package
@@ -272,10 +269,10 @@ test-%: setup-test references http-clients layout-next build
 promises: setup-test build ## Every promised time, alone on the machine: median and worst of 20 trials (TRIALS=n)
 	@integration/promises.sh $(or $(TRIALS),20) '$(BUILT)/clustermesh-demo --all' '$(NEXTEST) $(WORKSPACE) --profile promises'
 
-year: setup-test older-0.2.0 ## Three clusters and two VMs through 400 days of events (SEED=n DAYS=n ONLY=KINDS EVENTS=LIST FAILURES=n; RELEASED=1: on 0.2.0)
+year: setup-test older ## Three clusters and two VMs through 400 days of events (SEED=n DAYS=n ONLY=KINDS EVENTS=LIST FAILURES=n; RELEASED=1: on the last release)
 	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(FOUR_USES) $(LAB) clustermesh-year)
 	$(STEP) "running the year" $(CARGO_TARGET_DIR)/debug/clustermesh-year $(SEED:%=--seed %) $(DAYS:%=--days %) $(ONLY:%=--only %) $(FAILURES:%=--failures %) \
-		$(if $(EVENTS),--events "$(EVENTS)") $(if $(filter 1,$(RELEASED)),--programs "$$(integration/older/build.sh 0.2.0)")
+		$(if $(EVENTS),--events "$(EVENTS)") $(if $(filter 1,$(RELEASED)),--programs "$$(integration/older/build.sh)")
 
 test-all: test $(AREAS:%=test-%) test-loaded promises year ## The gate, all areas, the gate under load, promises, a year, then new seeds and longer runs
 	$(STEP) "examples in the documentation" $(CARGO) test --quiet $(WORKSPACE) --doc
@@ -355,7 +352,7 @@ release: ## Build all files of a release into dist/ (IMAGE_REPOSITORY=REGISTRY/c
 	$(STEP) "packing" $(STAMP) $(if $(TARGET),CROSS_PROGRAMS=$(CARGO_TARGET_DIR)/$(TARGET)/release) \
 		deploy/release.sh pack $(CARGO_TARGET_DIR)/release dist $(WITH_FILES)
 
-try-release: setup-package test-programs older-0.1.2 older-0.2.0 ## Connect two clusters and join VMs with the files in dist/ alone
+try-release: setup-package test-programs older ## Connect two clusters and join VMs with the files in dist/ alone
 	$(STEP) "trying the files" env CLUSTERMESH_RELEASE_FILES=$(abspath dist) $(RUN_GATE) --ignore-default-filter -E 'test(/^package::dist::/)'
 
 # The workspace may enable a feature that the CLI alone lacks. Cargo takes the last commit, without later changes.
@@ -406,7 +403,7 @@ bench: setup ## Figures beside other products, as ratios (ROUNDS=60, ONLY=policy
 	$(call optimised)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench network $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
-bench-figures: older-0.2.0 ## Measure all rows of docs/benchmarks.md; nothing else may run
+bench-figures: older ## Measure all rows of docs/benchmarks.md; nothing else may run
 	@$(MAKE) bench-encryption bench bench-fabric bench-proxy
 	@$(MAKE) bench-store ONLY=put-64,put-64-p99,get-lin,watch-1000
 	@$(MAKE) bench-store ROUNDS=1 ONLY=gap-leader,gap-follower,mem-1m,restart-1m,history-put-64,history-object
@@ -426,13 +423,13 @@ bench-store: setup ## The store against etcd, as ratios (REPLICAS=1 or 3, ROUNDS
 	$(call optimised)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench store --replicas $(REPLICAS) --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
-bench-mesh: setup-demo ## One server in a mesh of many clusters: lag, memory, processor time; ten idle clusters against 0.2.0; joining 30 clusters (SIZE=small or full, SECONDS=600, CLUSTERS=30; ONLY=load, idle or roster)
+bench-mesh: setup-demo ## One server in a mesh of many clusters: lag, memory, processor time; ten idle clusters against the last release; joining 30 clusters (SIZE=small or full, SECONDS=600, CLUSTERS=30; ONLY=load, idle or roster)
 	$(call optimised)
 ifeq ($(or $(ONLY),load),load)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench mesh --size $(or $(SIZE),small) $(if $(SECONDS),--seconds $(SECONDS))
 endif
 ifeq ($(or $(ONLY),idle),idle)
-	@released=$$(integration/older/build.sh --optimised 0.2.0 clustermesh $(addprefix clustermesh-,server node cni wireguard)) && \
+	@released=$$(integration/older/build.sh --optimised clustermesh $(addprefix clustermesh-,server node cni wireguard)) && \
 		$(CARGO_TARGET_DIR)/release/clustermesh-bench mesh --idle-against "$$released"
 endif
 ifeq ($(or $(ONLY),roster),roster)
@@ -471,7 +468,7 @@ bench-runtime: setup-demo ## Runtime security on against off (ROUNDS=5, EXECS=10
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench runtime --runtime $(CARGO_TARGET_DIR)/release/clustermesh-runtime \
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(EXECS),--execs $(EXECS))
 
-bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=60, ONLY=http1-haproxy,routes-cpu; RELEASED=PROXY-OF-0.1.2)
+bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=60, ONLY=http1-haproxy,routes-cpu; RELEASED=PROXY-OF-THE-LAST-RELEASE)
 	@deploy/setup.sh proxies
 	$(call optimised)
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the rows of Traefik are left out: it needs micromamba" >&2; \

@@ -1,18 +1,13 @@
 #!/usr/bin/env bash
-# Builds the programs of the releases, once, into the cache directory. Upgrades are tested from them.
-# Usage: build.sh [VERSION...]  prints the folder of each one's programs, with its sources in `tree`; without a version builds all
-#        build.sh --optimised VERSION PROGRAM...  the same for optimised programs, which benchmarks compare with
+# Builds the programs of the last release, once, into the cache directory. Upgrades are tested from them.
+# Usage: build.sh                         prints the directory of its programs, with its sources in `tree`
+#        build.sh --optimised PROGRAM...  the same for optimised programs, which benchmarks compare with
 set -euo pipefail
 cd "$(dirname "$0")"
 
-# Version, commit and programs.
-pinned=(
-    "0.1.0 4bbeef8198f4119ca80f0a0708818b9974fd6d5b clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard"
-    "0.1.1 b9aafbc694278218c46bf4911511bc074a391d85 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm"
-    "0.1.2 9cff2ab1a096542e356102ea4764585eb0908b64 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
-    "0.2.0 f3283c8621c330d560d3c02e8bb3250fc63d7d5c clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
-    "0.3.0 93747dc48a3a1b2bee0db9a9047c869d557b7326 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
-)
+# 0.3.0
+commit=93747dc48a3a1b2bee0db9a9047c869d557b7326
+programs=(clustermesh clustermesh-{server,node,cni,wireguard,vm,proxy,bgp,runtime,kubernetes})
 cache=${CLUSTERMESH_OLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/older}
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/target}
 top=$(git rev-parse --show-toplevel)
@@ -20,11 +15,10 @@ profile=dev output=debug suffix='' packages=(--workspace --exclude clustermesh-e
 
 say() { printf 'older: %s\n' "$*" >&2; }
 
-# Puts a commit's tree into the folder `older-COMMIT` of a workspace of its own. It keeps its compiler and its libraries, which
-# the releases share in one target folder.
+# Puts a commit's tree into the folder `older-COMMIT` of a workspace of its own. It keeps its compiler and its libraries.
 # Crates of the workspace stay apart: cargo names their files by the path below the workspace, too.
 lay_out() {
-    local made=$1 commit=$2 inner=older-${2:0:12} file
+    local made=$1 inner=older-${commit:0:12} file
     mkdir "$made/$inner"
     git -C "$top" archive "$commit" | tar -x -C "$made/$inner"
     for file in Cargo.lock rust-toolchain.toml; do mv "$made/$inner/$file" "$made/"; done
@@ -40,8 +34,7 @@ lay_out() {
 }
 
 build() {
-    local commit=$1 folder=$cache/${1:0:12}$suffix program wanted=()
-    shift
+    local folder=$cache/${commit:0:12}$suffix program wanted=()
     # Two builds at once would do the same work twice.
     mkdir -p "$cache"
     exec 9>"$cache/.lock"
@@ -58,7 +51,7 @@ build() {
         say "building ${wanted[*]} of ${commit:0:12}"
         made=$(mktemp -d "$cache/.build-XXXXXX")
         trap 'rm -rf "$made"' EXIT
-        lay_out "$made" "$commit"
+        lay_out "$made"
         # Finished programs go elsewhere: today's have the same names.
         (cd "$made" && CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$made/out CARGO_INCREMENTAL=0 \
             cargo build --locked --quiet --profile "$profile" "${packages[@]}" "${wanted[@]/#/--bin=}" >&2)
@@ -76,26 +69,11 @@ build() {
     printf '%s\n' "$folder"
 }
 
-optimised=()
 if [ "${1:-}" = --optimised ]; then
-    [ $# -ge 3 ] || { say "usage: build.sh --optimised VERSION PROGRAM..."; exit 2; }
+    [ $# -ge 2 ] || { say "usage: build.sh --optimised PROGRAM..."; exit 2; }
     # Selecting the workspace would enable the features of its tests.
     profile=release output=release suffix=-optimised
     packages=(--package=clustermesh-{bgp,cli,cni,encryption,kubernetes,multicall,node,proxy,runtime,server,vm-agent})
-    optimised=("${@:3}")
-    set -- "$2"
+    programs=("${@:2}")
 fi
-versions=("${pinned[@]%% *}")
-[ $# -gt 0 ] || set -- "${versions[@]}"
-for asked in "$@"; do
-    for line in "${pinned[@]}"; do
-        read -r version commit programs <<<"$line"
-        if [ "$version" = "$asked" ]; then
-            # shellcheck disable=SC2086
-            build "$commit" ${optimised[*]:-$programs}
-            continue 2
-        fi
-    done
-    say "there is no release '$asked'. The releases are: ${versions[*]}"
-    exit 2
-done
+build "${programs[@]}"

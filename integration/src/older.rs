@@ -1,4 +1,4 @@
-//! Programs of the releases, for tests of upgrades.
+//! Programs of the last release and recorded data of all, for tests of upgrades.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -19,22 +19,15 @@ pub const V0_1_2: &str = "0.1.2";
 pub const V0_2_0: &str = "0.2.0";
 /// The release that added the roster, groups of VMs and the store's copy in Secrets. Its map layout is 6, too.
 pub const V0_3_0: &str = "0.3.0";
-/// Newest first. Everything that worked in one of these must work in every later release, and their data must open.
+/// The release whose programs must work beside today's.
+pub const LAST: &str = V0_3_0;
+/// Newest first. The data of each must open in every later release.
 pub const RELEASES: [&str; 5] = [V0_3_0, V0_2_0, V0_1_2, V0_1_1, V0_1_0];
 
 /// Time limit for a build from nothing, on a shared machine.
 const BUILD_SECONDS_MAX: u64 = 1_800;
 /// This program makes traffic in the lab. It is no part of the product, so today's is used.
 const TRAFFIC: &str = "clustermesh-lab-traffic";
-
-/// The version that a release's programs report. The first three releases were numbered afterwards.
-#[must_use]
-pub fn reported(version: &str) -> &str {
-    match version {
-        V0_1_1 | V0_1_2 => V0_1_0,
-        _ => version,
-    }
-}
 
 /// Directory of what was recorded from a release's programs. Tests that read it need not build them.
 #[must_use]
@@ -44,17 +37,13 @@ pub fn recorded(version: &str) -> PathBuf {
         .join(version)
 }
 
-/// Folder with the programs of a release that `integration/older/build.sh` lists, and its sources in `tree`. `make
-/// older` has built them.
+/// Directory with the last release's programs, and its sources in `tree`. `make older` has built them.
 ///
 /// # Errors
 /// When they are missing and cannot be built.
-pub async fn programs(version: &str) -> Result<PathBuf> {
+pub async fn programs() -> Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("older/build.sh");
-    let building = Command::new(&script)
-        .arg(version)
-        .kill_on_drop(true)
-        .output();
+    let building = Command::new(&script).kill_on_drop(true).output();
     let output = tokio::time::timeout(Duration::from_secs(BUILD_SECONDS_MAX), building)
         .await
         .with_context(|| format!("{} takes too long", script.display()))??;
@@ -67,8 +56,8 @@ pub async fn programs(version: &str) -> Result<PathBuf> {
 ///
 /// # Errors
 /// As [`programs`]; when a link cannot be made.
-pub async fn lab_programs(version: &str, folder: &Path) -> Result<()> {
-    let earlier = programs(version).await?;
+pub async fn lab_programs(folder: &Path) -> Result<()> {
+    let earlier = programs().await?;
     for entry in std::fs::read_dir(&earlier)? {
         let entry = entry?;
         if entry.file_type()?.is_file() {

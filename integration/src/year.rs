@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 pub use checks::Check;
 use checks::Checker;
@@ -81,7 +81,7 @@ impl Year {
         std::fs::create_dir_all(&self.results)?;
         let mut programs = BTreeMap::from(CLUSTERS.map(|cluster| (cluster, self.programs.clone())));
         for cluster in self.schedule.upgraded() {
-            programs.insert(cluster, older::programs(older::V0_2_0).await?);
+            programs.insert(cluster, older::programs().await?);
         }
         let tools = tempfile::tempdir()?;
         let config = LabConfig {
@@ -104,13 +104,7 @@ impl Year {
     async fn live(&self, mesh: &mut Mesh<'_>) -> Result<BTreeSet<Check>> {
         let begun = Instant::now();
         mesh.install().await.context("installation")?;
-        let (is_this_build, upgraded) = (
-            self.programs == binaries_folder()?,
-            self.schedule.upgraded(),
-        );
-        let is_new = |cluster: &&str| is_this_build && !upgraded.contains(cluster);
-        let oracle = oracle::Oracle::new(CLUSTERS.into_iter().filter(is_new).collect());
-        let mut checker = Checker::new(mesh, oracle, self.patience).await?;
+        let mut checker = Checker::new(mesh, oracle::Oracle::default(), self.patience).await?;
         let (mut failed, mut failures, mut now) = (BTreeSet::new(), 0, 0);
         let steps = [
             vec![(Step::Jump(0), Facts::default())],
@@ -170,11 +164,6 @@ impl Year {
             }
             mesh.grow(number).await?;
         }
-        let has_all_views = mesh.with_verdict.len() == CLUSTERS.len();
-        ensure!(
-            has_all_views || self.programs != binaries_folder()?,
-            "a status has no verdict, so its views were not checked"
-        );
         checker.finish(mesh).await?;
         print!("{}", checker.usage.table());
         println!(

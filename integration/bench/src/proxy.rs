@@ -70,7 +70,7 @@ pub struct Programs {
     /// Envoy; without it, its rows are left out
     #[arg(long)]
     envoy: Option<PathBuf>,
-    /// An optimised clustermesh-proxy of 0.1.2, which held no SYNs; without it, its rows are left out
+    /// An optimised clustermesh-proxy of the last release; without it, its rows are left out
     #[arg(long)]
     released: Option<PathBuf>,
 }
@@ -296,10 +296,10 @@ impl Run<'_> {
         let rows = [(of_itself, false, LIKE_ITSELF)];
         let mut figures = self.beside(scene, itself, &rows).await?;
         if let Some(program) = &scene.programs.released {
-            let released = ("0.1.2", program.as_path());
+            let released = (clustermesh_integration::older::LAST, program.as_path());
             let rows = [
                 (kept, false, Target::RatioAtMost(1.05)),
-                (closed, true, Target::RatioAtMost(1.3)),
+                (closed, true, Target::RatioAtMost(1.05)),
             ];
             figures.extend(self.beside(scene, released, &rows).await?);
         }

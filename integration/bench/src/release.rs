@@ -45,7 +45,7 @@ pub async fn run_all(
     let (programs, ours) = (tempfile::tempdir()?, LabConfig::one_cluster(2)?);
     let mut configs = vec![ours.clone(), ours.clone()];
     if IDS[..IDS.len() / 2].iter().any(|id| wanted.has(id)) {
-        older::lab_programs(older::V0_2_0, programs.path()).await?;
+        older::lab_programs(programs.path()).await?;
         let binaries = programs.path().to_owned();
         configs.push(LabConfig { binaries, ..ours });
     }
@@ -124,7 +124,7 @@ async fn measure(
         let [released, itself] = ids(place).map(|id| Named { id, row, unit });
         let (ours, twin) = (&series[0], &series[1]);
         figures.push(against(itself, ours, "the same build", twin, LIKE_ITSELF));
-        let older = |theirs| against(released, ours, older::V0_2_0, theirs, target);
+        let older = |theirs| against(released, ours, older::LAST, theirs, target);
         figures.extend(series.get(2).map(Vec::as_slice).map(older));
     }
     Ok(figures)

@@ -486,7 +486,7 @@ impl Scene {
             "roster" => roster::roster(self).await,
             "nat64" => modes::nat64(self).await,
             "ports" => ports::ports(self).await,
-            "released" => released::released(self, crate::older::V0_3_0).await,
+            "released" => released::released(self).await,
             "srv6" => modes::srv6(self).await,
             "connectors" => connectors::connectors(self).await,
             "connectors-invited" => connectors::invited(self).await,

@@ -18,7 +18,7 @@ use crate::scenario::until;
 use crate::traffic::lookup::Found;
 
 /// The rows, and the number of clusters of each.
-const ROWS: [(&str, usize); 13] = [
+const ROWS: [(&str, usize); 12] = [
     ("cloud", 1),
     ("connectors", 2),
     ("connectors-invited", 2),
@@ -28,7 +28,6 @@ const ROWS: [(&str, usize); 13] = [
     ("nat64", 2),
     ("ports", 1),
     ("released", 2),
-    ("released-0.1.2", 2),
     ("roster", 4),
     ("srv6", 1),
     ("via", 3),

@@ -28,9 +28,9 @@ const PROGRAMS: [&str; 8] = [
     "ip",
 ];
 
-pub async fn released(scene: &mut Scene, version: &str) -> Result<Measured> {
+pub async fn released(scene: &mut Scene) -> Result<Measured> {
     let release = Tools {
-        binaries: older::programs(version).await?,
+        binaries: older::programs().await?,
         ..scene.tools.clone()
     };
     modes::up(scene).await?;
@@ -52,13 +52,16 @@ pub async fn released(scene: &mut Scene, version: &str) -> Result<Measured> {
     let imports = try_join_all(scene.clusters.iter().map(import_address)).await?;
     until_both_serve_both(scene, &imports).await?;
     let mut values = json!({});
-    if version == env!("CARGO_PKG_VERSION") {
+    if older::LAST == env!("CARGO_PKG_VERSION") {
         // The command keeps the image of a cluster that already has its version.
         values["image"] = images::PRODUCT.into();
     }
     for cluster in &scene.clusters {
         let store_id = install::json(&release, cluster, "status").await?["storeID"].take();
-        ensure!(store_id.is_string(), "`status` of {version} has no storeID");
+        ensure!(
+            store_id.is_string(),
+            "`status` of the release has no storeID"
+        );
         tokio::select! {
             upgraded = with_values(&scene.tools, cluster, "upgrade", values.clone()) => upgraded?,
             Err(error) = ask_without_end(cluster) => return Err(error),

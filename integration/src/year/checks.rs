@@ -201,7 +201,7 @@ impl Checker {
                 .filter(connected)
                 .map(|vm| (Check::Certificate, (vm, vm))),
         );
-        for &cluster in mesh.with_verdict.iter().filter(|_| with_status) {
+        for cluster in CLUSTERS.into_iter().filter(|_| with_status) {
             probes.extend(self.probes_of_views(facts, cluster));
         }
         probes

@@ -42,8 +42,6 @@ pub struct Mesh<'lab> {
     /// The servers and agents that should run.
     pub daemons: BTreeMap<Name, Pid>,
     pub workloads: BTreeMap<Name, Workload>,
-    /// The clusters whose status has a verdict. That of 0.2.0 has none.
-    pub with_verdict: BTreeSet<Name>,
     /// The stores that a control fills.
     pub growing: BTreeSet<Name>,
     /// Each member's place among the lab's nodes.
@@ -86,7 +84,6 @@ impl<'lab> Mesh<'lab> {
             facts: Facts::default(),
             daemons: BTreeMap::new(),
             workloads: BTreeMap::new(),
-            with_verdict: BTreeSet::new(),
             growing: BTreeSet::new(),
             places: BTreeMap::new(),
             children: BTreeMap::new(),
@@ -447,12 +444,6 @@ impl<'lab> Mesh<'lab> {
         };
         self.daemons.insert(name, process.pid());
         self.children.insert(name, process);
-        if CLUSTERS.contains(&name) && !self.with_verdict.contains(name) {
-            let answers = || async { Ok(Some(self.status(name).await?).filter(Value::is_object)) };
-            let status = until("the server's status", answers).await?;
-            self.with_verdict
-                .extend(status["verdict"].is_string().then_some(name));
-        }
         Ok(())
     }
 

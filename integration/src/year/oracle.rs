@@ -23,19 +23,9 @@ struct Round {
 #[derive(Debug, Default)]
 pub struct Oracle {
     rounds: Vec<Round>,
-    new_clusters: Vec<Name>,
 }
 
 impl Oracle {
-    /// The `new_clusters` are created by this release. The others begin with 0.2.0, whose VMs talk to their cluster in clear.
-    #[must_use]
-    pub const fn new(new_clusters: Vec<Name>) -> Self {
-        Self {
-            rounds: Vec::new(),
-            new_clusters,
-        }
-    }
-
     /// Begins a round that ends with these facts.
     pub fn advance(&mut self, facts: &Facts) {
         let none = Round::default();
@@ -54,8 +44,7 @@ impl Oracle {
         let encrypted = pairs().filter(|&(from, to)| {
             let is_member = |end| !facts.has(Fact::Removed, end);
             let has_vm = VMS.contains(&from) || VMS.contains(&to);
-            let is_wanted = facts.has(Fact::EncryptsAll, from)
-                || has_vm && self.new_clusters.contains(&cluster_of(from));
+            let is_wanted = facts.has(Fact::EncryptsAll, from) || has_vm;
             cluster_of(from) != cluster_of(to)
                 || [from, to].contains(&VM_BEHIND_NAT)
                 || is_wanted && is_member(from) && is_member(to)
@@ -259,13 +248,13 @@ mod tests {
                 oracle.is_encrypted(("a1", "b1"), round)
                     && oracle.is_encrypted(("b1", "bvm"), round)
             );
-            assert_eq!(oracle.is_encrypted(("avm", "a1"), round), round == 4);
+            assert_eq!(oracle.is_encrypted(("a2", "a1"), round), round == 4);
         }
     }
 
     #[test]
-    fn a_routed_vm_encrypts_to_a_new_cluster_while_it_is_a_member() {
-        let mut oracle = Oracle::new(vec!["a"]);
+    fn a_routed_vm_encrypts_to_its_cluster_while_it_is_a_member() {
+        let mut oracle = Oracle::default();
         oracle.advance(&Facts::default());
         oracle.advance(&facts(&[(Fact::Removed, "avm")]));
         for pair in [("avm", "a1"), ("a2", "avm")] {

@@ -1,9 +1,8 @@
-//! Runs a scenario once for each release from which it can upgrade.
+//! Runs a scenario once for each release whose recorded data it opens.
 
 /// `test_since!(V0_1_2, name, scenario)` declares the test `name::from_0_1_2`, and one for each later release.
 ///
 /// `scenario` is an async function that takes the release's version and returns `Result<()>`. It defaults to the function `name`.
-/// Separate tests let a filter such as `from_0_2_0` select one release, so that no other is built.
 macro_rules! test_since {
     (@test $test:ident, $release:ident, $scenario:expr) => {
         #[tokio::test(flavor = "multi_thread")]

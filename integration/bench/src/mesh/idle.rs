@@ -31,7 +31,7 @@ struct Cost {
     hub_packets_per_second: f64,
 }
 
-/// Measures today's programs, and then those of 0.2.0 in the directory `released`.
+/// Measures today's programs, and then those of the last release in the directory `released`.
 ///
 /// # Errors
 /// When a mesh does not start, or its pods do not reach each other before and after the pause.
@@ -50,7 +50,13 @@ pub async fn run_all(released: &Path, progress: &dyn Fn(&str)) -> Result<Vec<Fig
     let theirs = measure(earlier.path(), progress).await?;
     let row = |id, row, unit, value: fn(&Cost) -> f64, target| {
         let named = Named { id, row, unit };
-        against(named, &[value(&ours)], "0.2.0", &[value(&theirs)], target)
+        against(
+            named,
+            &[value(&ours)],
+            clustermesh_integration::older::LAST,
+            &[value(&theirs)],
+            target,
+        )
     };
     Ok(vec![
         row(
@@ -58,7 +64,7 @@ pub async fn run_all(released: &Path, progress: &dyn Fn(&str)) -> Result<Vec<Fig
             "processor time of all daemons of ten idle clusters",
             "% of a core",
             |cost| cost.busy_percent,
-            Target::RatioAtMost(0.12),
+            Target::RatioAtMost(1.05),
         ),
         row(
             "mesh-idle-packets",

@@ -1,6 +1,4 @@
 //! Agents of a release are replaced by today's while a connection passes a gateway.
-//!
-//! This area tries 0.1.1, the first release with gateways, and builds no other. The area `upgrade` tries 0.2.0 and later.
 
 use anyhow::Result;
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
@@ -12,9 +10,9 @@ use super::log::until_programs_translate;
 use super::{World, policy, until_arrives_as};
 
 /// `was_fast`: the earlier programs translate the connection, and not netfilter.
-pub async fn keeps_its_gateway(version: &str, was_fast: bool) -> Result<()> {
+async fn keeps_its_gateway(was_fast: bool) -> Result<()> {
     let earlier = tempfile::tempdir().unwrap();
-    older::lab_programs(version, earlier.path()).await.unwrap();
+    older::lab_programs(earlier.path()).await.unwrap();
     let config = LabConfig {
         binaries: earlier.path().to_owned(),
         agents_per_cluster: 1,
@@ -61,10 +59,10 @@ pub async fn keeps_its_gateway(version: &str, was_fast: bool) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_of_netfilter_keeps_its_gateway_in_an_upgrade() -> Result<()> {
-    keeps_its_gateway(older::V0_1_1, false).await
+    keeps_its_gateway(false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_of_the_programs_keeps_its_gateway_in_an_upgrade() -> Result<()> {
-    keeps_its_gateway(older::V0_1_1, true).await
+    keeps_its_gateway(true).await
 }

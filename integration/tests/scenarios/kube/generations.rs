@@ -289,7 +289,7 @@ pub(crate) async fn lose_all(replicas: usize, released: Option<&Path>) -> Result
         pods.push(kubelet(&objects, replica, &old[replica]));
     }
     let first = until_healed(&objects, old).await?;
-    assert_eq!(first == 0, released.is_some());
+    assert_ne!(first, 0);
     // It returns once the copy is written.
     apply(&old[0], "later").await?;
 

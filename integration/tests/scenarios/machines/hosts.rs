@@ -22,7 +22,6 @@ use tokio::process::Command;
 
 use super::joining::line;
 use crate::network::failover::resets::Idle;
-use crate::releases::test_since;
 use crate::verdict::Drops;
 
 /// The port of the hosts. The Service has another.
@@ -202,12 +201,7 @@ async fn exports(lab: &mut Lab, has_vm: bool) -> Result<()> {
     a.apply(&service("db", hosts)).await?;
     a.apply(&service("node", &nodes[..1])).await?;
     a.apply(&workload("local", "local")).await?;
-    let mut imported: Value = serde_json::from_str(&service("db", &[]))?;
-    if a.binaries() != b.binaries() {
-        // 0.2.0 refuses a Service with neither a selector nor endpoints.
-        imported["spec"]["selector"] = json!({"app": "none"});
-    }
-    b.apply(&imported.to_string()).await?;
+    b.apply(&service("db", &[])).await?;
     b.apply(&format!("{}{POLICY}", workload("client", "client")))
         .await?;
     let local = a.node(0).add_pod(NAMESPACE, "local").await?;
@@ -256,11 +250,8 @@ async fn exports(lab: &mut Lab, has_vm: bool) -> Result<()> {
         let [member, stranger] = [0, 3].map(|place| b.node(place).traffic_command());
         only_members_reach(a.node(0), &hosts[0], member, stranger).await?;
     }
-    // Agents of 0.2.0 open all ports of the nodes.
-    if a.binaries() == b.binaries() {
-        the_policy_opens_one_service(lab, &pod, &hosts[..1], nodes).await?;
-        until_served(far, &there, hosts, nodes).await?;
-    }
+    the_policy_opens_one_service(lab, &pod, &hosts[..1], nodes).await?;
+    until_served(far, &there, hosts, nodes).await?;
     let machine = Machine::boot(b.node(2), "vm").await?;
     if has_vm {
         machine.paste(&line(b, &[]).await).await?;
@@ -370,11 +361,10 @@ async fn exported_hosts_serve_with_direct_routing_and_without_encryption() -> Re
     Lab::within(config, async |lab| exports(lab, false).await).await
 }
 
-test_since!(V0_2_0, a_released_peer_uses_hosts_without_an_agent);
-
-async fn a_released_peer_uses_hosts_without_an_agent(version: &str) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn a_released_peer_uses_hosts_without_an_agent() -> Result<()> {
     let earlier = tempfile::tempdir()?;
-    older::lab_programs(version, earlier.path()).await?;
+    older::lab_programs(earlier.path()).await?;
     let config = LabConfig {
         binaries: earlier.path().to_owned(),
         ..config()?

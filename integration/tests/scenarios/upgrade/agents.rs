@@ -20,15 +20,11 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::reports::Reports;
-use crate::egress::upgrade::keeps_its_gateway;
-use crate::releases::test_since;
 
 /// Maps that must stay the same, because pods and sockets use them while programs are replaced.
 const MAPS_KEPT: [&str; 3] = ["endpoints", "interfaces", "tcp_choices"];
 /// Fields of a pod in the agent's status that must not change.
 const POD_KEPT: [&str; 4] = ["name", "identity", "addresses", "interface"];
-/// Sections of an agent's configuration that the agent of 0.1.0 knows.
-const EARLIER_SECTIONS: [&str; 2] = ["server", "encryption"];
 /// Prefixes of nodes, addresses, identities, services and manifests.
 const PREFIXES: [&str; 3] = [
     "cilium/",
@@ -36,26 +32,12 @@ const PREFIXES: [&str; 3] = [
     "clustermesh.io/services/",
 ];
 
-/// The lab's configuration without sections that were added later.
-fn of_that_time(config: &str) -> String {
-    let mut sections = config.split("\n[");
-    let mut kept = sections.next().unwrap_or_default().to_owned();
-    for section in sections {
-        if EARLIER_SECTIONS
-            .iter()
-            .any(|name| section.starts_with(name))
-        {
-            kept.push_str("\n[");
-            kept.push_str(section);
-        }
-    }
-    kept
-}
-
-async fn maps(node: &Node, layout: u32) -> Vec<Value> {
+async fn maps(node: &Node) -> Vec<Value> {
     let mut ids = Vec::new();
     for map in MAPS_KEPT {
-        let pin = node.bpffs().join(format!("clustermesh/{map}_v{layout}"));
+        let pin = node
+            .bpffs()
+            .join(format!("clustermesh/{map}_v{LAYOUT_VERSION}"));
         let mut command = Command::new("bpftool");
         command.args(["-j", "map", "show", "pinned"]).arg(pin);
         let shown = run(&mut command).await.unwrap();
@@ -80,17 +62,17 @@ struct OnNode {
     device: Option<Pid>,
 }
 
-async fn kept(cluster: &Cluster, layout: u32) -> Kept {
+async fn kept(cluster: &Cluster) -> Kept {
     let mut nodes = Vec::new();
     for node in cluster.nodes() {
         let status = node.agent_status().await.unwrap();
-        assert_eq!(status["map_layout_version"], layout, "{status}");
+        assert_eq!(status["map_layout_version"], LAYOUT_VERSION, "{status}");
         let pods = status["endpoints"].as_array().unwrap();
         let pods = pods
             .iter()
             .map(|pod| POD_KEPT.map(|field| pod[field].clone()));
         nodes.push(OnNode {
-            maps: maps(node, layout).await,
+            maps: maps(node).await,
             pods: pods.collect(),
             device: node.wireguard_pid().ok(),
         });
@@ -103,26 +85,16 @@ async fn made(cluster: &Cluster) -> Made {
     cluster.store().unwrap().made(&PREFIXES).await.unwrap()
 }
 
-/// Starts a lab with the programs of a release. They lie in the folder.
-pub async fn earlier_lab(version: &str, config: LabConfig) -> (tempfile::TempDir, Lab) {
-    let (earlier, config) = earlier_config(version, config).await;
-    let mut lab = Lab::build(config).await.unwrap();
-    for cluster in 0..lab.clusters().len() {
-        for node in 0..lab.config().nodes_per_cluster {
-            let node = lab.cluster_mut(cluster).node_mut(node);
-            if version == older::V0_1_0 {
-                node.edit_config(of_that_time);
-            }
-        }
-    }
-    lab.start().await.unwrap();
-    (earlier, lab)
+/// Starts a lab with the programs of the last release. They lie in the folder.
+pub async fn earlier_lab(config: LabConfig) -> (tempfile::TempDir, Lab) {
+    let (earlier, config) = earlier_config(config).await;
+    (earlier, Lab::running(config).await.unwrap())
 }
 
 /// The release's programs last as long as the directory.
-pub async fn earlier_config(version: &str, config: LabConfig) -> (tempfile::TempDir, LabConfig) {
+pub async fn earlier_config(config: LabConfig) -> (tempfile::TempDir, LabConfig) {
     let earlier = tempfile::tempdir().unwrap();
-    older::lab_programs(version, earlier.path()).await.unwrap();
+    older::lab_programs(earlier.path()).await.unwrap();
     let binaries = earlier.path().to_owned();
     (earlier, LabConfig { binaries, ..config })
 }
@@ -134,19 +106,18 @@ pub async fn upgrade_server(cluster: &mut Cluster, today: &Path) {
     cluster.restart_server().await.unwrap();
 }
 
-async fn under_traffic(version: &str, encryption: &'static str) -> Result<()> {
-    let layout = if version == older::V0_1_0 { 4 } else { 6 };
+async fn under_traffic(encryption: &'static str) -> Result<()> {
     let today = binaries_folder().unwrap();
     let config = LabConfig {
         encryption,
         ..LabConfig::one_cluster(2).unwrap()
     };
-    let (_earlier, mut lab) = earlier_lab(version, config).await;
+    let (_earlier, mut lab) = earlier_lab(config).await;
     let (pods, servers) = pods(&lab).await.unwrap();
     all_backends_answer(&lab, &pods).await.unwrap();
     let cluster = lab.cluster(0);
     cluster.apply(&workload("late", "late")).await.unwrap();
-    let before = kept(cluster, layout).await;
+    let before = kept(cluster).await;
     let made_before = made(cluster).await;
     let reports = Reports::of(cluster).await;
 
@@ -193,7 +164,7 @@ async fn under_traffic(version: &str, encryption: &'static str) -> Result<()> {
     assert!(connects["ok"].as_u64() > Some(0), "{connects}");
     let lost = gone(&made_before, &made(cluster).await);
     assert_eq!(lost, Vec::<String>::new());
-    assert_eq!(kept(cluster, LAYOUT_VERSION).await, before);
+    assert_eq!(kept(cluster).await, before);
     all_backends_answer(&lab, &pods).await.unwrap();
     reports.are_still_told_by(cluster).await;
     drop(servers);
@@ -201,23 +172,12 @@ async fn under_traffic(version: &str, encryption: &'static str) -> Result<()> {
     Ok(())
 }
 
-test_since!(
-    V0_1_0,
-    agents_are_replaced_without_a_lost_connection,
-    |version| under_traffic(version, "")
-);
-test_since!(
-    V0_1_0,
-    agents_that_encrypt_are_replaced_without_a_lost_connection_or_a_new_key,
-    |version| under_traffic(version, "mode = \"all\"\nstrict = true")
-);
-test_since!(
-    V0_2_0,
-    a_connection_of_netfilter_keeps_its_egress_gateway,
-    |version| keeps_its_gateway(version, false)
-);
-test_since!(
-    V0_2_0,
-    a_connection_of_the_programs_keeps_its_egress_gateway,
-    |version| keeps_its_gateway(version, true)
-);
+#[tokio::test(flavor = "multi_thread")]
+async fn agents_are_replaced_without_a_lost_connection() -> Result<()> {
+    under_traffic("").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn agents_that_encrypt_are_replaced_without_a_lost_connection_or_a_new_key() -> Result<()> {
+    under_traffic("mode = \"all\"\nstrict = true").await
+}

@@ -11,7 +11,6 @@ use super::services::upgrade_agents;
 use crate::network::chaining::{
     POLICY, Scene, new_pods_are_chained, policies_are_enforced, start_pod, until_endpoints,
 };
-use crate::releases::test_since;
 
 async fn scenario(lab: &mut Lab) -> Result<()> {
     let today = binaries_folder()?;
@@ -60,14 +59,10 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
     scene.leave(lab).await
 }
 
-test_since!(
-    V0_1_2,
-    adopted_pods_keep_their_connections_service_and_policy
-);
-
-async fn adopted_pods_keep_their_connections_service_and_policy(version: &str) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn adopted_pods_keep_their_connections_service_and_policy() -> Result<()> {
     let earlier = tempfile::tempdir()?;
-    older::lab_programs(version, earlier.path()).await?;
+    older::lab_programs(earlier.path()).await?;
     let config = LabConfig {
         encryption: "mode = \"inter-cluster\"\nstrict = true",
         binaries: earlier.path().to_owned(),

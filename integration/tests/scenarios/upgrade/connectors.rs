@@ -9,11 +9,9 @@ use serde_json::json;
 
 use super::agents::{earlier_lab, upgrade_server};
 use crate::machines::connectors::{Connector, SERVE, export, import, service, until_carried};
-use crate::releases::test_since;
 
-test_since!(V0_2_0, exports_and_imports_work_at_each_step);
-
-async fn exports_and_imports_work_at_each_step(version: &str) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn exports_and_imports_work_at_each_step() -> Result<()> {
     let today = binaries_folder()?;
     let config = LabConfig {
         nodes_per_cluster: 3,
@@ -21,12 +19,12 @@ async fn exports_and_imports_work_at_each_step(version: &str) -> Result<()> {
         encryption: "mode = \"inter-cluster\"",
         ..LabConfig::two_by_two()?
     };
-    let (earlier, mut lab) = earlier_lab(version, config).await;
+    let (earlier, mut lab) = earlier_lab(config).await;
     lab.cluster_mut(0).open_enrolment().await?;
     lab.cluster_mut(1).node_mut(0).start_agent().await?;
     // The connector mounts this directory. The lab's own has only links to it.
     let a = lab.cluster_mut(0);
-    a.set_programs(&older::programs(version).await?);
+    a.set_programs(&older::programs().await?);
     let old = Connector::start(a, 0).await;
     a.set_programs(earlier.path());
     let (a, b) = (lab.cluster(0), lab.cluster(1));

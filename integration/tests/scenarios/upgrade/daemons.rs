@@ -18,7 +18,6 @@ use clustermesh_integration::scenario::{runtime, until};
 use nix::sys::signal::Signal;
 
 use super::agents::{earlier_lab, upgrade_server};
-use crate::releases::test_since;
 
 const VIP: &str = "198.51.100.7";
 const PACE: Duration = Duration::from_millis(50);
@@ -88,16 +87,10 @@ async fn until_established(router: &Bird) -> Result<()> {
     .await
 }
 
-test_since!(
-    V0_1_2,
-    nodes_with_all_daemons_go_forward_and_back_without_a_failed_connection
-);
-
-async fn nodes_with_all_daemons_go_forward_and_back_without_a_failed_connection(
-    version: &str,
-) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_with_all_daemons_go_forward_and_back_without_a_failed_connection() -> Result<()> {
     let today = binaries_folder()?;
-    let (earlier, mut lab) = earlier_lab(version, LabConfig::one_cluster(2)?).await;
+    let (earlier, mut lab) = earlier_lab(LabConfig::one_cluster(2)?).await;
     issue_svids(lab.cluster_mut(0), "").await?;
     let (mut daemons, mut neighbors) = (Vec::new(), Vec::new());
     for index in [0, 1] {

@@ -5,8 +5,8 @@ use clustermesh_integration::older;
 use crate::kube::generations::lose_all;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_0_2_0() -> anyhow::Result<()> {
-    let released = older::programs(older::V0_2_0).await?;
+async fn a_released_group_returns_from_the_copy() -> anyhow::Result<()> {
+    let released = older::programs().await?;
     lose_all(1, Some(&released)).await?;
     lose_all(3, Some(&released)).await
 }

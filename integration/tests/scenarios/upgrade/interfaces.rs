@@ -1,4 +1,4 @@
-//! Commands, flags, configuration keys and protobuf fields of the releases must still exist.
+//! Commands, flags, configuration keys and protobuf fields of the last release must still exist, and the configuration files of all must load.
 //!
 //! The releases' side is read from recordings, so these tests build no old program.
 
@@ -11,8 +11,6 @@ use clustermesh_integration::lab::binaries_folder;
 use clustermesh_integration::lab::host::run;
 use clustermesh_integration::older;
 use tokio::process::Command;
-
-use crate::releases::test_since;
 
 const PROGRAMS: [&str; 7] = [
     "clustermesh",
@@ -30,9 +28,9 @@ pub fn missing(earlier: &BTreeSet<String>, today: &BTreeSet<String>) -> Vec<Stri
     earlier.difference(today).cloned().collect()
 }
 
-/// The lines of a release's recording.
-fn recorded(version: &str, file: &str) -> BTreeSet<String> {
-    let text = read_to_string(older::recorded(version).join(file)).unwrap();
+/// The lines of the last release's recording.
+fn recorded(file: &str) -> BTreeSet<String> {
+    let text = read_to_string(older::recorded(older::LAST).join(file)).unwrap();
     text.lines().map(str::to_owned).collect()
 }
 
@@ -97,14 +95,9 @@ async fn commands(programs: &Path) -> BTreeSet<String> {
 #[tokio::test]
 async fn every_command_and_flag_is_still_there() {
     let today = commands(&binaries_folder().unwrap()).await;
-    for version in older::RELEASES {
-        let before = recorded(version, "commands.txt");
-        assert!(
-            before.contains("clustermesh dev-ca issue --san"),
-            "{version}"
-        );
-        assert_eq!(missing(&before, &today), Vec::<String>::new(), "{version}");
-    }
+    let before = recorded("commands.txt");
+    assert!(before.contains("clustermesh dev-ca issue --san"));
+    assert_eq!(missing(&before, &today), Vec::<String>::new());
 }
 
 /// Fields, calls and numbers of all protobuf files below a folder, each with its message, service or enumeration.
@@ -160,22 +153,29 @@ fn messages(tree: &Path) -> BTreeSet<String> {
 #[test]
 fn every_call_and_stored_field_is_still_there() {
     let today = messages(top());
-    for version in older::RELEASES {
-        // The release refused this filter, and declared it with an empty message. Any message has the same encoding.
-        let before = recorded(version, "messages.txt").into_iter();
-        let before = BTreeSet::from_iter(
-            before.map(|line| line.replace("Unread http_header", "HTTPHeader http_header")),
-        );
-        for known in [
-            "etcdserverpb / service KV: rpc Range(RangeRequest) returns (RangeResponse)",
-            "clustermesh.v1 / message Hello: string node = 1",
-        ] {
-            assert!(before.contains(known), "{version}: {known}");
-        }
-        let mut gone = missing(&before, &today);
-        gone.retain(|field| !is_reserved(field, &today));
-        assert_eq!(gone, Vec::<String>::new(), "{version}");
+    let before = recorded("messages.txt");
+    for known in [
+        "etcdserverpb / service KV: rpc Range(RangeRequest) returns (RangeResponse)",
+        "clustermesh.v1 / message Hello: string node = 1",
+    ] {
+        assert!(before.contains(known), "{known}");
     }
+    let mut gone = missing(&before, &today);
+    gone.retain(|field| is_stored(field) || !is_reserved(field, &today));
+    assert_eq!(gone, Vec::<String>::new());
+}
+
+/// Whether a field is in the Raft log, the snapshots, the history or a ledger.
+fn is_stored(field: &str) -> bool {
+    [
+        "clustermesh.core.",
+        "clustermesh.store.",
+        "clustermesh.raft.",
+        "message History",
+        "message Ledger",
+    ]
+    .iter()
+    .any(|part| field.contains(part))
 }
 
 /// Whether a field's message reserves its number, so that no later field can be mistaken for it.
@@ -205,12 +205,6 @@ fn joined(one: &str, other: &str) -> String {
     format!("{above}\n{more}\n{sections}\n{others}")
 }
 
-/// Removes the indentation of an example.
-fn dedented(text: &str, by: usize) -> String {
-    let lines = text.lines().map(|line| line.get(by..).unwrap_or_default());
-    lines.collect::<Vec<_>>().join("\n")
-}
-
 /// Key and default of each setting in the reference documentation.
 fn reference(text: &str) -> BTreeSet<String> {
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `"));
@@ -219,11 +213,8 @@ fn reference(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// A page of a release's docs. Before 0.1.2 they had no subdirectories.
 fn page(release: &Path, directory: &str, name: &str) -> String {
-    let docs = release.join("tree/docs");
-    let nested = read_to_string(docs.join(directory).join(name));
-    nested.or_else(|_| read_to_string(docs.join(name))).unwrap()
+    read_to_string(release.join("tree/docs").join(directory).join(name)).unwrap()
 }
 
 fn toml_blocks(page: &str) -> Vec<&str> {
@@ -243,58 +234,23 @@ fn defaults(page: &str) -> String {
     lines.collect()
 }
 
-/// The agent's configurations before 0.1.2, which has a reference page for them.
-async fn shown_by_help(release: &Path) -> Vec<String> {
-    let help = help(&release.join("clustermesh-node"), &[]).await;
-    let (_, shown) = help.split_once("A small configuration:\n").unwrap();
-    let (shown, _) = shown.split_once("\nExit codes").unwrap();
-    let (least, defaults) = shown.split_once("\nSettings that").unwrap();
-    let least = dedented(least, 2);
-    let (_, defaults) = defaults.split_once('\n').unwrap();
-    let encryption = read_to_string(release.join("tree/docs/encryption.md")).unwrap();
-    let (_, section) = encryption.split_once("\n    [encryption]\n").unwrap();
-    let section = section
-        .lines()
-        .take_while(|line| line.is_empty() || line.starts_with("    "));
-    let section = dedented(&section.collect::<Vec<_>>().join("\n"), 4);
-    vec![
-        least.clone(),
-        joined(&least, &dedented(defaults, 2)),
-        joined(&least, &format!("[encryption]\n{section}")),
-    ]
-}
-
-/// The number of configurations that a release showed. It proves that none was missed in its pages.
-fn configuration_count(version: &str) -> usize {
-    match version {
-        older::V0_2_0 | older::V0_3_0 => 5,
-        _ => 7,
-    }
-}
-
-/// The configurations that a release's docs and help showed, by file name. It begins with the program's name.
-async fn configurations(version: &str, release: &Path) -> BTreeMap<String, String> {
+/// The configurations that a release's docs showed, by file name. It begins with the program's name.
+fn configurations(release: &Path) -> BTreeMap<String, String> {
     let store = page(release, "operations", "store.md");
     let blocks = toml_blocks(&store);
     let mut server = vec![blocks[0].to_owned()];
     server.extend(blocks[1..].iter().map(|more| joined(blocks[0], more)));
 
-    let node = if [older::V0_1_0, older::V0_1_1].contains(&version) {
-        shown_by_help(release).await
-    } else {
-        let keys = page(release, "reference", "agent.md");
-        let dns = page(release, "guides", "dns.md");
-        let least = toml_blocks(&keys)[0];
-        let mut node = vec![joined(least, ""), joined(least, &defaults(&keys))];
-        node.extend(toml_blocks(&dns).first().map(|more| joined(least, more)));
-        node
-    };
+    let keys = page(release, "reference", "agent.md");
+    let dns = page(release, "guides", "dns.md");
+    let least = toml_blocks(&keys)[0];
+    let mut node = vec![joined(least, ""), joined(least, &defaults(&keys))];
+    node.extend(toml_blocks(&dns).first().map(|more| joined(least, more)));
     let mut files = BTreeMap::new();
     for (program, texts) in [("clustermesh-server", server), ("clustermesh-node", node)] {
         let name = |number| format!("{program}.{number}.toml");
         files.extend((1..).map(name).zip(texts));
     }
-    assert_eq!(files.len(), configuration_count(version), "{files:#?}");
     files
 }
 
@@ -322,7 +278,7 @@ async fn configurations_that_the_documents_showed_are_taken() {
     for version in older::RELEASES {
         let files = std::fs::read_dir(older::recorded(version).join("configurations"));
         let files: Vec<_> = files.unwrap().map(Result::unwrap).collect();
-        assert_eq!(files.len(), configuration_count(version), "{version}");
+        assert!(files.len() >= 5, "{version}");
         for file in files {
             let name = file.file_name().into_string().unwrap();
             // Paths in it are relative to the file.
@@ -332,22 +288,16 @@ async fn configurations_that_the_documents_showed_are_taken() {
             let checked = run(command.arg("--check-config").current_dir(folder)).await;
             checked.unwrap_or_else(|error| panic!("{version}: {error:#}"));
         }
-        let before = recorded(version, "server-keys.txt");
-        assert!(before.len() > 40, "{before:#?}");
-        let missing = missing(&before, &keys);
-        assert_eq!(
-            missing,
-            Vec::<String>::new(),
-            "keys or defaults of {version}"
-        );
     }
+    let before = recorded("server-keys.txt");
+    assert!(before.len() > 40, "{before:#?}");
+    assert_eq!(missing(&before, &keys), Vec::<String>::new());
 }
 
-test_since!(V0_1_0, the_recordings_are_what_the_released_programs_show);
-
 /// `UPDATE=1` writes the recordings.
-async fn the_recordings_are_what_the_released_programs_show(version: &str) -> Result<()> {
-    let release = older::programs(version).await.unwrap();
+#[tokio::test(flavor = "multi_thread")]
+async fn the_recordings_are_what_the_released_programs_show() -> Result<()> {
+    let release = older::programs().await.unwrap();
     let keys = page(&release, "reference", "server.md");
     let lists = [
         ("commands.txt", commands(&release).await),
@@ -356,11 +306,11 @@ async fn the_recordings_are_what_the_released_programs_show(version: &str) -> Re
     ];
     let text = |lines: BTreeSet<String>| lines.into_iter().map(|line| line + "\n").collect();
     let lists = lists.map(|(name, lines)| (name.to_owned(), text(lines)));
-    let configurations = configurations(version, &release).await.into_iter();
+    let configurations = configurations(&release).into_iter();
     let configurations =
         configurations.map(|(name, text)| (format!("configurations/{name}"), text));
     for (name, text) in configurations.chain(lists) {
-        let path = older::recorded(version).join(name);
+        let path = older::recorded(older::LAST).join(name);
         if std::env::var_os("UPDATE").is_some() {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(&path, &text).unwrap();

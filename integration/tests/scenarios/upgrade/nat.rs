@@ -13,7 +13,6 @@ use nix::sys::signal::Signal;
 
 use super::agents::{earlier_lab, upgrade_server};
 use super::services::upgrade_vm;
-use crate::releases::test_since;
 
 const DEVICE: &str = "clustermesh-wireguard";
 
@@ -33,26 +32,24 @@ async fn until_all_reach_all(pod: &Pod, vms: &[Machine], servers: &[SocketAddr])
     Ok(())
 }
 
-test_since!(V0_1_2, vms_behind_nat_and_their_relay_work_at_each_step);
-
-async fn vms_behind_nat_and_their_relay_work_at_each_step(version: &str) -> Result<()> {
-    upgrade_in_order(version, ["server", "relay", "db-1", "db-2"]).await
+#[tokio::test(flavor = "multi_thread")]
+async fn vms_behind_nat_and_their_relay_work_at_each_step() -> Result<()> {
+    upgrade_in_order(["server", "relay", "db-1", "db-2"]).await
 }
 
-test_since!(V0_2_0, upgraded_vms_reach_a_node_and_relay_of_the_release);
-
-async fn upgraded_vms_reach_a_node_and_relay_of_the_release(version: &str) -> Result<()> {
-    upgrade_in_order(version, ["server", "db-2", "db-1", "relay"]).await
+#[tokio::test(flavor = "multi_thread")]
+async fn upgraded_vms_reach_a_node_and_relay_of_the_release() -> Result<()> {
+    upgrade_in_order(["server", "db-2", "db-1", "relay"]).await
 }
 
-async fn upgrade_in_order(version: &str, steps: [&str; 4]) -> Result<()> {
+async fn upgrade_in_order(steps: [&str; 4]) -> Result<()> {
     let today = binaries_folder()?;
     let config = LabConfig {
         agents_per_cluster: 1,
         encryption: "mode = \"all\"\nstrict = true",
         ..LabConfig::one_cluster(3)?
     };
-    let (earlier, mut lab) = earlier_lab(version, config).await;
+    let (earlier, mut lab) = earlier_lab(config).await;
     let a = lab.cluster_mut(0);
     let node = a.node_mut(0);
     let (address, _) = node.underlay_addresses();

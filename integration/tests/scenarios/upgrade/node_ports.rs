@@ -10,15 +10,13 @@ use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 
 use super::agents::upgrade_server;
-use crate::releases::test_since;
 
 const NODE_PORT: u16 = 30_080;
 
-test_since!(V0_1_1, connections_to_a_node_port_outlive_an_upgrade);
-
-async fn connections_to_a_node_port_outlive_an_upgrade(version: &str) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_to_a_node_port_outlive_an_upgrade() -> Result<()> {
     let (earlier, today) = (tempfile::tempdir().unwrap(), binaries_folder().unwrap());
-    older::lab_programs(version, earlier.path()).await.unwrap();
+    older::lab_programs(earlier.path()).await.unwrap();
     let config = LabConfig {
         binaries: earlier.path().to_owned(),
         ..LabConfig::one_cluster(2).unwrap()

@@ -10,7 +10,6 @@ use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 
 use super::agents::{earlier_lab, upgrade_server};
-use crate::releases::test_since;
 
 const CONFIG: &str = "cilium/cluster-config/a";
 const SERVICE: &str = "cilium/state/services/v1/a/shop/web";
@@ -44,13 +43,9 @@ async fn publish(a: &Cluster, b: &Cluster, mode: EndpointSlicesExportMode) {
     b.wait_converged().await.unwrap();
 }
 
-test_since!(
-    V0_1_0,
-    a_peers_backends_stay_while_it_publishes_them_differently_and_programs_are_replaced,
-    backends_stay
-);
-
-async fn backends_stay(version: &str) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peers_backends_stay_while_it_publishes_them_differently_and_programs_are_replaced()
+-> Result<()> {
     use EndpointSlicesExportMode::{ServicesAndEndpointSlices, ServicesOnly};
     let today = binaries_folder().unwrap();
     let config = LabConfig {
@@ -58,7 +53,7 @@ async fn backends_stay(version: &str) -> Result<()> {
         agents_per_cluster: 1,
         ..LabConfig::two_by_two().unwrap()
     };
-    let (_earlier, mut lab) = earlier_lab(version, config).await;
+    let (_earlier, mut lab) = earlier_lab(config).await;
     let (a, b) = (lab.cluster(0), lab.cluster(1));
     a.apply(&workload("web-1", "web")).await.unwrap();
     b.apply(&workload("client", "client")).await.unwrap();

@@ -9,7 +9,6 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use super::agents::{earlier_lab, upgrade_server};
-use crate::releases::test_since;
 
 fn db_admits(app: &str) -> String {
     let of = |app: &str| json!({"matchLabels": {"app": app}});
@@ -32,11 +31,10 @@ async fn until_answer(from: &Pod, to: &str, answer: &str) -> Result<()> {
     .await
 }
 
-test_since!(V0_1_2, a_network_policy_and_masquerading_hold_at_each_step);
-
-async fn a_network_policy_and_masquerading_hold_at_each_step(version: &str) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn a_network_policy_and_masquerading_hold_at_each_step() -> Result<()> {
     let today = binaries_folder()?;
-    let (_earlier, mut lab) = earlier_lab(version, LabConfig::one_cluster(2)?).await;
+    let (_earlier, mut lab) = earlier_lab(LabConfig::one_cluster(2)?).await;
     let cluster = lab.cluster(0);
     let workloads = ["db", "web", "other"].map(|name| workload(name, name));
     cluster.apply(&workloads.concat()).await?;

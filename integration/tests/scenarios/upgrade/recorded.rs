@@ -254,74 +254,57 @@ async fn history_record_cache_and_ledger_open(version: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "writes the recording of each release that has none"]
-async fn record() {
-    for version in older::RELEASES {
-        let recorded = older::recorded(version);
-        if version != older::V0_1_0 && !recorded.join("vm.json").exists() {
-            vm::record(version).await.unwrap();
-        }
-        if version != older::V0_1_0 && !recorded.join("chart.tar.gz").exists() {
-            chart::record(version).await.unwrap();
-        }
-        if recorded.join("data.json").exists() {
-            continue;
-        }
-        let (release, mut lab) = earlier_lab(version, config()).await;
-        // See `opens_and_shares` for the order.
-        for place in [0, 1] {
-            let cluster = lab.cluster_mut(place);
-            cluster.stop_server(Signal::SIGTERM).await.unwrap();
-        }
-        let small_log = |text| format!("snapshot_log_bytes = {SNAPSHOT_LOG_BYTES}\n{text}");
-        lab.cluster(0).edit_server_config(small_log).unwrap();
-        for place in [0, 1] {
-            let cluster = lab.cluster_mut(place);
-            cluster.restart_server().await.unwrap();
-            cluster.apply(MANIFESTS).await.unwrap();
-            cluster.node(0).add_pod(NAMESPACE, "web-0").await.unwrap();
-        }
-        let a = lab.cluster(0);
-        fill(a).await;
-        if version != older::V0_1_0 {
-            a.apply(LATER_MANIFESTS).await.unwrap();
-        }
-        if ![older::V0_1_0, older::V0_1_1].contains(&version) {
-            let manifests = super::daemons::manifests("/opt/forbidden");
-            a.apply(&manifests).await.unwrap();
-        }
-        until_known(a, "b", "web").await;
-        a.wait_converged().await.unwrap();
-        let identity = a.workload_identity(NAMESPACE, "web-0").await.unwrap();
-        let mut expected = json!({"identity": identity});
-        if !version.starts_with("0.1.") {
-            expected["history"] = history(a).await.unwrap().into();
-            expected["vip"] = a
-                .service_address(NAMESPACE, "web", false)
-                .await
-                .unwrap()
-                .into();
-            let status = a.node(0).agent_status().await.unwrap();
-            for map in CACHED_MAPS {
-                expected["map_entries"][map] = status["map_entries"][map].clone();
-            }
-        }
-        let backup = lab.folder().join("backup");
-        a.run_cli(&["snapshot", "save", text(&backup)])
-            .await
-            .unwrap();
-        expected["kept"] = kept(a, a.revision().await.unwrap()).await;
-        let a = lab.cluster_mut(0);
-        a.stop_server(Signal::SIGKILL).await.unwrap();
-        a.node_mut(0).stop_agent(Signal::SIGTERM).await.unwrap();
-
-        let a = lab.cluster(0);
-        expected["keys"] = checked(release.path(), &a.server_data()).await["keys"].take();
-        let archive = recorded.join("data.tar.gz");
-        std::fs::create_dir_all(&recorded).unwrap();
-        let paths = [a.server_data(), a.node(0).state_folder(), backup];
-        pack(&archive, lab.folder(), &paths).await.unwrap();
-        std::fs::write(recorded.join("data.json"), format!("{expected:#}\n")).unwrap();
-        assert_eq!(lab.remove().await, Vec::<String>::new());
+#[ignore = "writes the recordings of the last release"]
+async fn record_store_and_node() {
+    let recorded = older::recorded(older::LAST);
+    let (release, mut lab) = earlier_lab(config()).await;
+    // See `opens_and_shares` for the order.
+    for place in [0, 1] {
+        let cluster = lab.cluster_mut(place);
+        cluster.stop_server(Signal::SIGTERM).await.unwrap();
     }
+    let small_log = |text| format!("snapshot_log_bytes = {SNAPSHOT_LOG_BYTES}\n{text}");
+    lab.cluster(0).edit_server_config(small_log).unwrap();
+    for place in [0, 1] {
+        let cluster = lab.cluster_mut(place);
+        cluster.restart_server().await.unwrap();
+        cluster.apply(MANIFESTS).await.unwrap();
+        cluster.node(0).add_pod(NAMESPACE, "web-0").await.unwrap();
+    }
+    let a = lab.cluster(0);
+    fill(a).await;
+    a.apply(LATER_MANIFESTS).await.unwrap();
+    let manifests = super::daemons::manifests("/opt/forbidden");
+    a.apply(&manifests).await.unwrap();
+    until_known(a, "b", "web").await;
+    a.wait_converged().await.unwrap();
+    let identity = a.workload_identity(NAMESPACE, "web-0").await.unwrap();
+    let mut expected = json!({"identity": identity});
+    expected["history"] = history(a).await.unwrap().into();
+    expected["vip"] = a
+        .service_address(NAMESPACE, "web", false)
+        .await
+        .unwrap()
+        .into();
+    let status = a.node(0).agent_status().await.unwrap();
+    for map in CACHED_MAPS {
+        expected["map_entries"][map] = status["map_entries"][map].clone();
+    }
+    let backup = lab.folder().join("backup");
+    a.run_cli(&["snapshot", "save", text(&backup)])
+        .await
+        .unwrap();
+    expected["kept"] = kept(a, a.revision().await.unwrap()).await;
+    let a = lab.cluster_mut(0);
+    a.stop_server(Signal::SIGKILL).await.unwrap();
+    a.node_mut(0).stop_agent(Signal::SIGTERM).await.unwrap();
+
+    let a = lab.cluster(0);
+    expected["keys"] = checked(release.path(), &a.server_data()).await["keys"].take();
+    let archive = recorded.join("data.tar.gz");
+    std::fs::create_dir_all(&recorded).unwrap();
+    let paths = [a.server_data(), a.node(0).state_folder(), backup];
+    pack(&archive, lab.folder(), &paths).await.unwrap();
+    std::fs::write(recorded.join("data.json"), format!("{expected:#}\n")).unwrap();
+    assert_eq!(lab.remove().await, Vec::<String>::new());
 }

@@ -8,29 +8,27 @@ use clustermesh_integration::lab::machine::Machine;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, binaries_folder};
+use clustermesh_integration::promise;
 use clustermesh_integration::scenario::encrypted::{
     PORT, Streams, longest_echo_ms, pods, server_of, until_first_reaches_all,
 };
 use clustermesh_integration::scenario::roster::{entry_point, found, until_peers};
 use clustermesh_integration::scenario::{NAMESPACE, behind_nat, until, until_both_reach};
-use clustermesh_integration::{older, promise};
 use nix::sys::signal::Signal;
 use tokio::process::Command;
 
 use super::agents::{earlier_config, upgrade_server};
 use super::services::upgrade_vm;
 use crate::machines::upgrade::{offer, upgrade};
-use crate::releases::test_since;
 
 const DEVICE: &str = "clustermesh-wireguard";
 /// A server's restart, and TCP's next retransmission after it.
 const PAUSE_MS_MAX: u64 = 5_000;
 
-test_since!(V0_2_0, no_connection_to_a_relayed_peer_or_a_vm_breaks);
-
-async fn no_connection_to_a_relayed_peer_or_a_vm_breaks(version: &str) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn no_connection_to_a_relayed_peer_or_a_vm_breaks() -> Result<()> {
     let today = binaries_folder()?;
-    let (earlier, config) = earlier_config(version, behind_nat::config(1)?).await;
+    let (earlier, config) = earlier_config(behind_nat::config(1)?).await;
     Lab::within(config, async |lab| {
         let entry = entry_point(lab.cluster(0));
         let keys = format!("listen_entry = '0.0.0.0:{}'\n", entry.port());
@@ -90,7 +88,7 @@ async fn no_connection_to_a_relayed_peer_or_a_vm_breaks(version: &str) -> Result
         let streams = Streams::begin(&pods).await?;
         adopt_roster(lab).await?;
         streams.finish_without_outage().await?;
-        roll_out_agent(lab, &vm, version).await?;
+        roll_out_agent(lab).await?;
         until_both_reach(&pods[0], PORT, &vm, db).await?;
         join_group(lab, &pods[0]).await?;
         use_active_cluster(lab, &pods[0]).await
@@ -98,8 +96,7 @@ async fn no_connection_to_a_relayed_peer_or_a_vm_breaks(version: &str) -> Result
     .await
 }
 
-/// vm-upgrades.md, "Who takes upgrades": a VM that joined with 0.2.0 opts in.
-async fn roll_out_agent(lab: &Lab, vm: &Machine, version: &str) -> Result<()> {
+async fn roll_out_agent(lab: &Lab) -> Result<()> {
     let a = lab.cluster(0);
     let stripped = lab.folder().join("stripped");
     let today = binaries_folder()?.join("clustermesh-vm");
@@ -113,11 +110,6 @@ async fn roll_out_agent(lab: &Lab, vm: &Machine, version: &str) -> Result<()> {
         })
         .await
     };
-    if version == older::V0_2_0 {
-        until_state("refused").await?;
-        let opt_in = r"sed -i 's/^\[machine\]$/&\nupgrades = true/' /etc/clustermesh/vm.toml";
-        vm.paste(opt_in).await?;
-    }
     until_state("outdated").await?;
     upgrade(a, &["db-1"], true).await?;
     until_state("current").await

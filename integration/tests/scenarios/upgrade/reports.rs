@@ -22,6 +22,21 @@ const READ: [&[&str]; 7] = [
     &["alarm", "list"],
 ];
 
+/// The JSON fields that the changelog withdraws.
+const WITHDRAWN: [&str; 11] = [
+    "agent.policy_faults",
+    "agent.server_problem",
+    "agent.warnings",
+    "status.nodes.encryption.fault",
+    "status.nodes.ignoredPolicyParts",
+    "status.nodes.policies.exclusions",
+    "status.nodes.policies.proxyFault",
+    "status.nodes.policies.tracingFault",
+    "status.nodes.problems",
+    "status.oldDefaults",
+    "status.partlyEnforcedPolicies",
+];
+
 /// Names of metrics and of JSON fields that a running cluster reports.
 #[derive(Debug)]
 pub struct Reports(BTreeSet<String>);
@@ -29,8 +44,19 @@ pub struct Reports(BTreeSet<String>);
 impl Reports {
     pub async fn of(cluster: &Cluster) -> Self {
         let mut names = told(cluster).await.unwrap();
-        // The changelog withdraws this field.
-        names.retain(|name| !name.starts_with("status.oldDefaults"));
+        let changelog =
+            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../CHANGELOG.md"))
+                .unwrap();
+        let (_, replacements) = changelog.split_once("| removed | use |").unwrap();
+        let removed = replacements
+            .lines()
+            .take_while(|line| line.is_empty() || line.starts_with("  |"));
+        let removed = String::from_iter(removed.filter_map(|row| row.split('|').nth(1)));
+        names.retain(|name| {
+            let is_metric = !name.contains('.');
+            !(WITHDRAWN.iter().any(|field| name.starts_with(field))
+                || is_metric && removed.contains(&format!("`{name}`")))
+        });
         Self(names)
     }
 

@@ -15,7 +15,6 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::agents::{earlier_lab, upgrade_server};
-use crate::releases::test_since;
 
 /// The backends of cluster `a`. The first is on the client's node.
 const LOCAL: &[&str] = &["web-a1", "web-a2"];
@@ -152,14 +151,14 @@ pub async fn upgrade_vm(vm: &Machine) -> Result<()> {
     .await
 }
 
-async fn upgrade(version: &str, same_pod_range: bool) -> Result<()> {
+async fn upgrade(same_pod_range: bool) -> Result<()> {
     let today = binaries_folder()?;
     let config = LabConfig {
         nodes_per_cluster: 3,
         same_pod_range,
         ..LabConfig::two_by_two()?
     };
-    let (earlier, mut lab) = earlier_lab(version, config).await;
+    let (earlier, mut lab) = earlier_lab(config).await;
     let a = lab.cluster_mut(0);
     a.open_enrolment().await?;
     // The VM mounts this directory. It downloads the release's agent from the server all the same.
@@ -236,13 +235,12 @@ async fn upgrade(version: &str, same_pod_range: bool) -> Result<()> {
     Ok(())
 }
 
-test_since!(
-    V0_1_2,
-    a_vm_keeps_serving_and_services_fail_over_at_each_step,
-    |version| upgrade(version, false)
-);
-test_since!(
-    V0_1_2,
-    the_same_holds_with_overlapping_pod_cidrs,
-    |version| upgrade(version, true)
-);
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_keeps_serving_and_services_fail_over_at_each_step() -> Result<()> {
+    upgrade(false).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_same_holds_with_overlapping_pod_cidrs() -> Result<()> {
+    upgrade(true).await
+}

@@ -6,10 +6,9 @@ use clustermesh_integration::older;
 use clustermesh_integration::scenario::encrypted::{Streams, all_reach_all, pods};
 use nix::sys::signal::Signal;
 
-use crate::releases::test_since;
-
-async fn a_released_agent_outlasts_other_routing_and_strict_mode(version: &str) -> Result<()> {
-    let released = older::programs(version).await?.join("clustermesh-node");
+#[tokio::test(flavor = "multi_thread")]
+async fn a_released_agent_outlasts_other_routing_and_strict_mode() -> Result<()> {
+    let released = older::programs().await?.join("clustermesh-node");
     for (routing_mode, from, to) in [
         (RoutingMode::Tunnel, "\"tunnel\"", "\"direct\""),
         (RoutingMode::Direct, "\"direct\"", "\"tunnel\""),
@@ -42,8 +41,3 @@ async fn a_released_agent_outlasts_other_routing_and_strict_mode(version: &str) 
     }
     Ok(())
 }
-
-test_since!(
-    V0_2_0,
-    a_released_agent_outlasts_other_routing_and_strict_mode
-);

@@ -20,7 +20,6 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::agents::earlier_lab;
-use crate::releases::test_since;
 
 /// Prefixes of all records, including those that the store keeps for other clients.
 const PREFIXES: [&str; 3] = ["cilium/", "clustermesh.io/", "own/"];
@@ -201,20 +200,16 @@ pub fn service(name: &str) -> String {
         .replace("name: web\n", &format!("name: {name}\n"))
 }
 
-test_since!(
-    V0_1_0,
-    a_store_of_the_earlier_release_opens_whole_and_shares_with_one_that_still_runs_it,
-    opens_and_shares
-);
-
-async fn opens_and_shares(version: &str) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_of_the_earlier_release_opens_whole_and_shares_with_one_that_still_runs_it()
+-> Result<()> {
     let today = binaries_folder().unwrap();
     let config = LabConfig {
         nodes_per_cluster: 0,
         agents_per_cluster: 0,
         ..LabConfig::two_by_two().unwrap()
     };
-    let (earlier, mut lab) = earlier_lab(version, config).await;
+    let (earlier, mut lab) = earlier_lab(config).await;
     // Both servers stop before one starts again. A server of that release may wait for ever if its peer stops while it
     // opens a stream there.
     for place in [0, 1] {

@@ -29,7 +29,7 @@ pub struct Arguments {
     /// Endpoints that change in a second, if not that of the size
     #[arg(long)]
     changes: Option<u32>,
-    /// Measure ten idle clusters instead, against the optimised programs of 0.2.0 in this directory
+    /// Measure ten idle clusters instead, against the optimised programs of the last release in this directory
     #[arg(long, value_name = "DIRECTORY")]
     idle_against: Option<PathBuf>,
     /// Measure instead how a cluster joins and leaves a mesh of so many real servers

@@ -13,12 +13,6 @@ use super::{VERSION, join_line, shell, until_reaches};
 /// Prints the version of the program that the unit runs.
 const RUNNING: &str = "/proc/$(systemctl show -P MainPID clustermesh-vm)/exe --version";
 
-/// The releases whose package is upgraded. apt sees no upgrade in a package of the same version.
-fn earlier_releases() -> impl Iterator<Item = &'static str> {
-    let releases = [older::V0_1_2, older::V0_2_0].into_iter();
-    releases.filter(|version| *version != VERSION)
-}
-
 /// Boots Debian `release` on a bare node. Its agent must reach the pod at `web`.
 pub(super) async fn packages_work(
     cluster: &Cluster,
@@ -31,18 +25,16 @@ pub(super) async fn packages_work(
     let name = format!("debian-{release}");
     let machine = Machine::boot_system(cluster.node(node), &name, &system).await?;
     let tmp = machine.root().join("tmp").display().to_string();
-    for version in earlier_releases() {
-        // The release's own script packs its programs. It needs a licence beside its folder.
-        let pack = format!(
-            "if [ ! -d old-{version} ]; then
-                cp -r {old}/tree old-{version} && cp clustermesh-{VERSION}-*/LICENSE old-{version}/
-                old-{version}/deploy/deb.sh {old} old-{version} none
+    // The release's own script packs its programs. It needs a licence beside its folder.
+    let pack = format!(
+        "if [ ! -d old ]; then
+                cp -r {old}/tree old && cp clustermesh-{VERSION}-*/LICENSE old/
+                old/deploy/deb.sh {old} old none
             fi
-            cp old-{version}/*.deb {tmp}/{version}.deb",
-            old = older::programs(version).await?.display(),
-        );
-        shell(files, &pack).await?;
-    }
+            cp old/*.deb {tmp}/old.deb",
+        old = older::programs().await?.display(),
+    );
+    shell(files, &pack).await?;
     let copy = format!("cp *.deb {tmp}/new.deb && cp *.rpm {tmp}/new.rpm");
     shell(files, &copy).await?;
     let outcome = install_upgrade_and_remove(cluster, &machine, web).await;
@@ -59,19 +51,18 @@ async fn install_upgrade_and_remove(cluster: &Cluster, machine: &Machine, web: &
         ensure!(said.split_whitespace().nth(1) == Some(version), "{said}");
         until_reaches(machine, web).await
     };
-    for version in earlier_releases() {
-        machine
-            .paste(&format!("apt-get install -y /tmp/{version}.deb"))
-            .await?;
-        join(cluster, machine).await?;
-        runs(older::reported(version))
-            .await
-            .context("the earlier package")?;
-        // apt refuses a downgrade with -y, and the check of the version finds a package that it has left alone.
-        machine.paste("apt-get install -y /tmp/new.deb").await?;
-        runs(VERSION).await.context("after the upgrade")?;
-        remove(machine, "apt-get remove -y clustermesh-vm").await?;
-    }
+    machine.paste("apt-get install -y /tmp/old.deb").await?;
+    join(cluster, machine).await?;
+    runs(older::LAST).await.context("the earlier package")?;
+    // Until the next release has its number, both packages have the same one.
+    machine
+        .paste("apt-get install -y --reinstall /tmp/new.deb")
+        .await?;
+    machine
+        .paste("cmp /proc/$(systemctl show -P MainPID clustermesh-vm)/exe /usr/bin/clustermesh-vm")
+        .await?;
+    runs(VERSION).await.context("after the upgrade")?;
+    remove(machine, "apt-get remove -y clustermesh-vm").await?;
 
     // On Debian, rpm's database has no libraries.
     machine.paste("rpm -i --nodeps /tmp/new.rpm").await?;

@@ -16,7 +16,6 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::support::{ALL, in_lab, leader, other, others, scenario, scenario_config};
-use crate::releases::test_since;
 
 fn service(name: &str, port: u16) -> String {
     format!(
@@ -215,10 +214,9 @@ async fn a_full_disk_under_the_history_is_a_gap_and_stops_no_write() -> Result<(
     .await
 }
 
-test_since!(V0_1_2, rolling_upgrade_and_rollback_keep_the_history);
-
-async fn rolling_upgrade_and_rollback_keep_the_history(version: &str) -> Result<()> {
-    let older = older::programs(version).await?.join("clustermesh-server");
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_upgrade_and_rollback_keep_the_history() -> Result<()> {
+    let older = older::programs().await?.join("clustermesh-server");
     in_lab(scenario_config()?, async |lab| {
         let newer = lab.config().binaries.join("clustermesh-server");
         lab.start().await?;

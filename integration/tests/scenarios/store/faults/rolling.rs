@@ -14,7 +14,6 @@ use tokio::process::Command;
 use super::support::{
     ALL, agreed_leader, finish, in_lab, leader, load, others, scenario, scenario_config,
 };
-use crate::releases::test_since;
 
 /// Load between two restarts.
 const BETWEEN: Duration = Duration::from_millis(500);
@@ -65,11 +64,9 @@ async fn rolling_restart_hands_over_and_loses_nothing() -> Result<()> {
     .await
 }
 
-test_since!(V0_1_0, rolling_upgrade_loses_nothing, rolling_upgrade);
-
 /// Waits until `status` names so many replicas of the release.
-async fn until_skew_names(cluster: &Cluster, version: &str, count: usize) -> Result<()> {
-    let version = older::reported(version);
+async fn until_skew_names(cluster: &Cluster, count: usize) -> Result<()> {
+    let version = older::LAST;
     // There is no skew until the workspace's version is raised after a release.
     let count = if version == env!("CARGO_PKG_VERSION") {
         0
@@ -86,8 +83,9 @@ async fn until_skew_names(cluster: &Cluster, version: &str, count: usize) -> Res
     .await
 }
 
-async fn rolling_upgrade(version: &str) -> Result<()> {
-    let older = older::programs(version).await?.join("clustermesh-server");
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_upgrade_loses_nothing() -> Result<()> {
+    let older = older::programs().await?.join("clustermesh-server");
     in_lab(scenario_config()?, async |lab| {
         let newer = lab.config().binaries.join("clustermesh-server");
         let cluster = lab.cluster_mut(0);
@@ -108,9 +106,7 @@ async fn rolling_upgrade(version: &str) -> Result<()> {
             ))?;
             ensure!(runs == newer, "{} runs", runs.display());
             load.goes_on_everywhere().await?;
-            if ![older::V0_1_0, older::V0_1_1].contains(&version) {
-                until_skew_names(cluster, version, ALL.len() - 1 - index).await?;
-            }
+            until_skew_names(cluster, ALL.len() - 1 - index).await?;
             load.run_for(BETWEEN).await;
         }
         // A new replica must also read what the new ones have written, after another restart.

@@ -30,15 +30,9 @@ fn config() -> Result<LabConfig> {
     })
 }
 
-fn clusters<'a>(lab: &'a Lab, version: &str) -> [(Arc<Objects>, Machine<'a>); 2] {
-    let spiffe = if version == older::V0_1_1 {
-        ""
-    } else {
-        " --spiffe"
-    };
+fn clusters(lab: &Lab) -> [(Arc<Objects>, Machine<'_>); 2] {
     [0, 1].map(|place| {
-        let (objects, mut machines) =
-            kubernetes_of(lab.cluster(place), &format!("--machines{spiffe}"));
+        let (objects, mut machines) = kubernetes_of(lab.cluster(place), "--machines --spiffe");
         (objects, machines.remove(0))
     })
 }
@@ -55,7 +49,7 @@ async fn start_on_recording(version: &str, has_disks: bool) -> Result<()> {
     let lab = Lab::build(config()?).await?;
     let archive = older::recorded(version).join("chart.tar.gz");
     sh("tar", &["-xzf", text(&archive), "-C", text(lab.folder())]).await?;
-    let clusters = clusters(&lab, version);
+    let clusters = clusters(&lab);
     let (mut pods, mut recorded) = (Vec::new(), Vec::new());
     for (objects, machine) in &clusters {
         let stored: BTreeMap<String, Value> =
@@ -83,7 +77,7 @@ async fn start_on_recording(version: &str, has_disks: bool) -> Result<()> {
         for path in KEYS.map(secret) {
             let [before, after] =
                 [&stored, &today].map(|of| of.get(&path).map(|secret| &secret["data"]));
-            ensure!(before == after, "{path} has changed");
+            ensure!(before.is_none() || before == after, "{path} has changed");
         }
     }
     drop(pods);
@@ -99,16 +93,15 @@ test_since!(V0_3_0, the_copy_in_secrets_replaces_lost_disks, |version| {
     start_on_recording(version, false)
 });
 
-pub async fn record(version: &str) -> Result<()> {
-    let (lab, release) = (
-        Lab::build(config()?).await?,
-        older::programs(version).await?,
-    );
-    let mut clusters = clusters(&lab, version);
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes the recordings of the last release"]
+async fn record() -> Result<()> {
+    let (lab, release) = (Lab::build(config()?).await?, older::programs().await?);
+    let mut clusters = clusters(&lab);
     let mut servers = Vec::new();
     for ((objects, machine), cluster) in clusters.iter_mut().zip(lab.clusters()) {
         let data = json!({
-            "version": version, "name": cluster.name(), "id": cluster.id().to_string(), "podCIDRs": format!("10.{}.0.0/16", cluster.id()),
+            "version": older::LAST, "name": cluster.name(), "id": cluster.id().to_string(), "podCIDRs": format!("10.{}.0.0/16", cluster.id()),
             "port": "12379", "enrolmentPort": "12381", "acceptsPodCIDRs": "true",
         });
         let metadata = json!({"name": "clustermesh-config", "namespace": "mesh"});
@@ -154,7 +147,7 @@ pub async fn record(version: &str) -> Result<()> {
         paths.extend([objects_file(machine), machine.folder.join("data")]);
     }
     pack(
-        &older::recorded(version).join("chart.tar.gz"),
+        &older::recorded(older::LAST).join("chart.tar.gz"),
         lab.folder(),
         &paths,
     )

@@ -99,9 +99,11 @@ async fn a_vm_returns_from_its_files(version: &str) -> Result<()> {
     .await
 }
 
-pub async fn record(version: &str) -> Result<()> {
-    let recorded = older::recorded(version);
-    let (release, mut lab) = earlier_lab(version, config()?).await;
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes the recordings of the last release"]
+async fn record() -> Result<()> {
+    let recorded = older::recorded(older::LAST);
+    let (release, mut lab) = earlier_lab(config()?).await;
     let a = lab.cluster_mut(0);
     admit_machines(a).await?;
     a.apply(&workload("web", "web")).await?;
