@@ -396,9 +396,12 @@ fn admit(
             None
         }
     };
-    let manifest = workload(namespace, node, &asked.grant.labels, asked.service_account)?;
-    apply_workload(draft, settings, manifest, now_unix_ms)
-        .map_err(|error| EnrolmentError::Invalid(error.to_string()))?;
+    // A boot script repeats its line, and must not undo the labels that an operator has given the machine since.
+    if joined_before_unix_ms.is_none() || draft.get(&keys::workload(namespace, node)).is_none() {
+        let manifest = workload(namespace, node, &asked.grant.labels, asked.service_account)?;
+        apply_workload(draft, settings, manifest, now_unix_ms)
+            .map_err(|error| EnrolmentError::Invalid(error.to_string()))?;
+    }
     let record = MachineRecord {
         namespace: namespace.clone(),
         token: asked.proof.to_owned(),

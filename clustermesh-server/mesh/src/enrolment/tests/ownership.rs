@@ -195,3 +195,21 @@ fn a_revoked_machine_blocks_its_own_certificates_and_no_node() {
     assert!(identity_at(&lab, "10.1.1.4").is_some());
     join(&mut lab, &asked("db-0", "k2")).unwrap_err();
 }
+
+#[test]
+fn a_repeated_join_keeps_the_labels_that_an_operator_has_changed() {
+    let mut lab = lab(1);
+    join(&mut lab, &asked("db-1", "aa")).unwrap();
+    let labelled = pod("db-1", &[("tier", "quarantine")]);
+    lab.apply(&[with(&labelled, "/spec/node", "db-1".into())]);
+    let stored = |lab: &Lab| {
+        lab.reader
+            .get(&keys::workload("shop", "db-1"))
+            .unwrap()
+            .value
+    };
+    let edited = stored(&lab);
+    assert!(String::from_utf8_lossy(&edited).contains("quarantine"));
+    join(&mut lab, &asked("db-1", "aa")).unwrap();
+    assert_eq!(stored(&lab), edited);
+}
