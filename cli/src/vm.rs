@@ -258,9 +258,29 @@ async fn run_command(global: &GlobalArgs, args: &VmArgs) -> Result<()> {
         }
         VmCommand::Upgrade(args) => upgrade::run(&client, args, global.output).await,
         VmCommand::Revoke { name } => {
+            let machines = client.machines().await?;
             client.revoke_machine(name.clone()).await?;
+            if let Some(machine) = machines.iter().find(|of| of.name == *name) {
+                warn_of_group_lines(machine, &client.tokens().await?);
+            }
             done(global, &format!("machine {name}"), "revoked")
         }
+    }
+}
+
+/// A member of a group has the group's line on its disk.
+fn warn_of_group_lines(machine: &Machine, tokens: &[Token]) {
+    let is_its =
+        |token: &&Token| (&token.group, &token.namespace) == (&machine.group, &machine.namespace);
+    for token in tokens
+        .iter()
+        .filter(|token| !token.group.is_empty())
+        .filter(is_its)
+    {
+        eprintln!(
+            "{} can join again with the line of group {}. If the machine was stolen, run: clustermesh vm token revoke {}",
+            machine.name, token.group, token.id
+        );
     }
 }
 

@@ -52,8 +52,10 @@ pub async fn remove_records(config: &Config) {
             "clustermesh-vm: another machine has joined as {node}, and stays a member: this one is a copy of it, or the \
              other way round. To cut off both: clustermesh vm revoke {node}"
         ),
+        // The cluster has revoked this machine, and its name may be a successor's by now.
+        Err(error) if error.is_denied() => eprintln!("clustermesh-vm: {error}"),
         Err(error) => eprintln!(
-            "clustermesh-vm: {error}\nIf the cluster still lists this machine, remove it with: clustermesh vm revoke {node}"
+            "clustermesh-vm: {error}\nIf the cluster still lists this machine, and no other has taken its name, remove it with: clustermesh vm revoke {node}"
         ),
     }
 }

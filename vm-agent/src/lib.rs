@@ -30,6 +30,7 @@ use clustermesh_node::control::{command, servers};
 use clustermesh_node::egress::CONTROL_MARK;
 use clustermesh_node::kernel::host::arm_at_boot;
 use clustermesh_process::{dial, drain, logging, notify};
+use nix::sys::stat::{Mode, umask};
 
 use settings::CONFIG_FILE;
 
@@ -108,6 +109,8 @@ Example, before this machine is switched off:
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
+    // The configuration can name a command that runs as root, so nobody else may write to it or to its directories.
+    umask(umask(Mode::all()) | Mode::S_IWGRP | Mode::S_IWOTH);
     if device::is_called() {
         return device::main();
     }

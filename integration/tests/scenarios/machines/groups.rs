@@ -292,3 +292,27 @@ async fn the_examples_of_the_guide_join_and_then_change_nothing() -> Result<()> 
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_members_files_are_roots_and_its_revocation_names_the_line() -> Result<()> {
+    let lab = lab(1).await;
+    let a = lab.cluster(0);
+    let saved = line(a, &["--group", "db"]).await;
+    let member = Machine::boot(a.node(1), "db-1").await?;
+    member.paste(&format!("umask 0; {saved}")).await?;
+    let writable = "find /etc/clustermesh /var/lib/clustermesh -perm /022 ! -type l";
+    assert_eq!(member.paste(writable).await?, "");
+
+    let id = token(&saved)?.split('.').nth(1).context("no id")?;
+    let said = a.try_cli(&["vm", "revoke", "db-1"]).await?.stderr;
+    let said = String::from_utf8_lossy(&said);
+    assert!(said.contains(&format!("vm token revoke {id}")), "{said}");
+    let said = member.paste("clustermesh-vm leave 2>&1").await?;
+    assert!(
+        said.contains("has left") && !said.contains("vm revoke"),
+        "{said}"
+    );
+    drop(member);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}
