@@ -30,6 +30,8 @@ async fn clusters_at_different_epochs_talk_while_a_rotation_waits_for_a_server()
     };
     let mut lab = Lab::running(config).await?;
     for (cluster, epoch) in [(0, "epoch 3"), (1, "epoch 40")] {
+        // An agent that stops before it has noted its store distrusts that store for ten minutes, and ends no rotation meanwhile.
+        lab.cluster(cluster).wait_converged().await?;
         let node = lab.cluster_mut(cluster).node_mut(0);
         node.stop_agent(Signal::SIGTERM).await?;
         let file = node.state_folder().join(KEY_FILE);
