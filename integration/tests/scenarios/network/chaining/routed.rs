@@ -9,7 +9,7 @@ use clustermesh_ebpf::abi::{DNS_UPSTREAM_MARK, MARK_MASK};
 use clustermesh_integration::lab::pod::conflist::BIN_DIR;
 use clustermesh_integration::scenario::encrypted::reaches;
 
-use super::vpc::{connect, start_at};
+use super::vpc::{accept_pod_network, connect, start_at};
 use super::*;
 
 const PLUGIN: &str = concat!(
@@ -100,6 +100,9 @@ async fn install_plugin(lab: &mut Lab, cluster: usize, model: &Model) -> Result<
 async fn start_mesh(lab: &mut Lab, models: &[Model; 2]) -> Result<()> {
     lab.start().await?;
     for (index, model) in models.iter().enumerate() {
+        if model.has_pod_networks() {
+            accept_pod_network(lab, index, &format!("{}.0.0/16", model.range)).await?;
+        }
         let cluster = lab.cluster_mut(index);
         if model.has_pod_networks() {
             let line = format!("[cluster]\npod_networks = [\"{}.0.0/16\"]\n", model.range);

@@ -57,8 +57,20 @@ pub(super) async fn start_at(node: &Node, name: &str, address: &str, eni: u8) ->
     start_pod(node, name).await
 }
 
+/// Lets the other cluster accept a pod network that this one gets after their first connection.
+pub(super) async fn accept_pod_network(lab: &mut Lab, index: usize, network: &str) -> Result<()> {
+    let id = lab.cluster(index).id();
+    let entry =
+        format!("[[peers]]\npod_cidrs = ['10.{id}.0.0/16', 'fd0c:{id}::/48', '{network}']\n");
+    let peer = lab.cluster_mut(1 - index);
+    peer.stop_server(Signal::SIGTERM).await?;
+    peer.edit_server_config(|text| text.replace("[[peers]]\n", &entry))?;
+    peer.restart_server().await
+}
+
 async fn start_mesh(lab: &mut Lab) -> Result<()> {
     lab.start().await?;
+    accept_pod_network(lab, 0, "172.30.1.0/24").await?;
     let a = lab.cluster_mut(0);
     a.stop_server(Signal::SIGTERM).await?;
     a.edit_server_config(|text| {
