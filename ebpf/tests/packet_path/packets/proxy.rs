@@ -146,6 +146,32 @@ fn a_pods_connection_goes_to_the_proxy_which_may_answer_it() {
 }
 
 #[test]
+fn only_a_syn_that_could_collide_with_the_proxy_gets_another_source_port() {
+    let datapath = policed(POLICED_EGRESS | POLICED_PROXIED);
+    datapath.allow(&port(
+        DIRECTION_EGRESS | DIRECTION_PROXIED,
+        IDENTITY_ANY,
+        TCP,
+        80,
+    ));
+    datapath.allow(&port(DIRECTION_EGRESS, IDENTITY_ANY, TCP, 81));
+    datapath.set_proxy(PROXY_IFINDEX);
+    // The pod is its own server, so both ends have L7 rules.
+    for (from, to, is_moved) in [
+        (2_000, (V4, 80), true),
+        (700, (V4, 80), false),
+        (40_000, (V4, 80), false),
+        (2_001, (V4, 81), false),
+        (2_002, (CLIENT, 80), false),
+    ] {
+        let sent = datapath.run("from_pod", &ethernet(&segment((V4, from), to, SYN)));
+        assert_eq!(sent.verdict, REDIRECT, "{from}");
+        let port = u16::from_be_bytes([sent.packet[34], sent.packet[35]]);
+        assert_eq!(port != from, is_moved, "{from} became {port}");
+    }
+}
+
+#[test]
 fn a_pods_syn_leaves_a_half_closed_connection_of_the_proxy_alone() {
     let datapath = policed(POLICED_EGRESS | POLICED_PROXIED);
     datapath.allow(&port(

@@ -12,8 +12,8 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::bpf_sk_fullsock;
 use clustermesh_ebpf_abi::{
     BALANCED_PORT_FIRST, CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_DENIES,
-    DIRECTION_EGRESS, DIRECTION_PROXIED, DropReason, POLICED_DENIES, POLICED_OBSERVED,
-    POLICED_PROXIED, PROXY_EGRESS_MARK_BIT, PROXY_OBSERVED_MARK_BIT, proxy_mark,
+    DIRECTION_EGRESS, DIRECTION_OBSERVED, DIRECTION_PROXIED, DropReason, POLICED_DENIES,
+    POLICED_OBSERVED, POLICED_PROXIED, PROXY_EGRESS_MARK_BIT, PROXY_OBSERVED_MARK_BIT, proxy_mark,
 };
 
 use super::observed::proxy_observes;
@@ -26,6 +26,9 @@ use crate::policy::dns::has_egress_entry;
 use crate::policy::{IS_EGRESS, policed};
 use crate::scratch::{Scratch, receiver_identity};
 use crate::verdict::{Action, config};
+
+/// The source ports of the proxy's own connections.
+const PROXY_PORTS: core::ops::Range<u16> = 1_024..BALANCED_PORT_FIRST;
 
 /// Decides about a pod's packet after the `plain` verdict. `flags` are the pod's `POLICED_*` bits.
 ///
@@ -124,10 +127,21 @@ pub extern "C" fn proxy_owns_port(skb: *mut __sk_buff) -> u32 {
     let (Some(Scratch { seen, .. }), Ok(config)) = (Scratch::here(), config()) else {
         return 0;
     };
-    let (frame, mut port) = (Frame { skb }, 0_u16);
-    if policed(config, seen.identity) & POLICED_PROXIED == 0
-        || frame.load(seen.packet.transport_offset, &mut port).is_err()
-        || u16::from_be(port) >= BALANCED_PORT_FIRST
+    let (own, mut ports) = (seen.identity, [0_u16; 2]);
+    let how = policed(config, own) | IS_EGRESS;
+    if how & POLICED_PROXIED == 0
+        || (Frame { skb })
+            .load(seen.packet.transport_offset, &mut ports)
+            .is_err()
+        || !PROXY_PORTS.contains(&u16::from_be(ports[0]))
+    {
+        return 0;
+    }
+    // Other connections keep their ports, and need no NAT session.
+    let what =
+        u32::from(DIRECTION_EGRESS) | (u32::from(PROTOCOL_TCP) << 8) | (u32::from(ports[1]) << 16);
+    if has_egress_entry(own, how, what | u32::from(DIRECTION_PROXIED)) == 0
+        && has_egress_entry(own, how, what | u32::from(DIRECTION_OBSERVED)) == 0
     {
         return 0;
     }
