@@ -82,7 +82,13 @@ impl<'a> Cluster<'a> {
 
     /// The objects that a change may affect; none if the cluster has the new behaviour already.
     pub async fn affected_by(&self, change: Change) -> Result<Vec<String>> {
-        if self.config.has(change) {
+        // A server of 0.3.0 follows the stored names up to this one. A rollback takes any later behaviour back, but leaves its name there.
+        let is_in_force = if change <= Change::LeanChainedFlows {
+            self.config.has(change)
+        } else {
+            self.status.changes.iter().any(|name| name == change.name())
+        };
+        if is_in_force {
             return Ok(Vec::new());
         }
         let (client, own) = (self.client, self.status.cluster.as_str());

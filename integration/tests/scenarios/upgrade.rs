@@ -15,6 +15,7 @@ mod policies;
 mod recorded;
 mod relayed;
 mod reports;
+mod rollback;
 mod services;
 mod settings;
 mod stores;

@@ -1,5 +1,6 @@
 //! The parts of `Status` about peers and nodes.
 
+use clustermesh_api::changes::Change;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{Kind, RecordKey};
 use clustermesh_api::records::{AddressType, Node, Session, SessionState};
@@ -71,6 +72,7 @@ pub(super) fn status(shared: &Shared) -> MeshStatusResponse {
         store_id: shared.store.cluster_id(),
         revision: shared.store.revision(),
         server_version: VERSION.to_owned(),
+        changes: Change::ALL.iter().map(|of| of.name().to_owned()).collect(),
         peers,
         nodes,
         evacuations: evacuated(shared),

@@ -19,7 +19,7 @@ spec: {selector: {app: db}, ports: [{port: 5432}]}
 ";
 
 /// The affected objects by change, and whether the command has succeeded.
-async fn check(cluster: &Cluster, flags: &[&str]) -> Result<(Value, bool)> {
+pub async fn check(cluster: &Cluster, flags: &[&str]) -> Result<(Value, bool)> {
     let output = cluster
         .try_cli(&[&["upgrade", "--check", "-o", "json"], flags].concat())
         .await?;
