@@ -61,6 +61,7 @@ case ${1:-} in
         done
         ;;
     run)
+        [[ $# -ge 3 && " ${areas[*]} " = *" $2 "* ]] || { echo "name one of these areas, and a command: ${areas[*]}" >&2 && exit 2; }
         # Before the run: a file that changes meanwhile has not been tested.
         line="$2 $(hash_of "$2")"
         export AREA_PROGRESS=$PWD/bench-results/tests/${line/ /-}.passed

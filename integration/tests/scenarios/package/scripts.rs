@@ -71,7 +71,7 @@ fn an_area_is_stale_after_a_change_of_its_scenarios_or_of_a_path_that_concerns_i
             "integration/tests/scenarios/fabric/b.rs",
             "fabric network upgrade",
         ),
-        ("node/bgp/src/d.rs", "fabric upgrade"),
+        ("node/bgp/src/d.rs", "fabric network upgrade"),
         ("cli/src/egress.rs", "egress"),
         ("cli/src/egress/e.rs", "egress"),
         ("docs/tutorial.md", "policy"),
