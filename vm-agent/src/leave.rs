@@ -53,7 +53,9 @@ pub async fn remove_records(config: &Config) {
              other way round. To cut off both: clustermesh vm revoke {node}"
         ),
         // The cluster has revoked this machine, and its name may be a successor's by now.
-        Err(error) if error.is_denied() => eprintln!("clustermesh-vm: {error}"),
+        Err(error) if error.is_denied() => eprintln!(
+            "clustermesh-vm: the cluster no longer accepts this machine, so only its files are removed"
+        ),
         Err(error) => eprintln!(
             "clustermesh-vm: {error}\nIf the cluster still lists this machine, and no other has taken its name, remove it with: clustermesh vm revoke {node}"
         ),
