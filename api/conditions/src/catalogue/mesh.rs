@@ -120,7 +120,7 @@ kinds! {
     NODE_BEHIND = "node-behind", Warning, check "agents", grace 10,
     remedy "`clustermesh status` names the feature for which each node waits, and the agent's log says why";
 
-    /// Agents run a release that is too old for the server, which refuses their sessions. Their nodes forward by outdated records.
+    /// Agents run a release that is too old for the server, which refuses their sessions. Their nodes take no new pods, and may ignore newer rules.
     AGENT_OUTDATED = "agent-outdated", Error, check "versions", grace 10,
     remedy "replace these agents with the server's release: docs/install/upgrade.md";
 
