@@ -32,6 +32,7 @@ impl LinkError {
     pub(super) fn failure(&self) -> ConnectionFailure {
         match self {
             Self::Client(error) => error.failure(),
+            Self::Refused(ConfigRefused::Denied(_)) => ConnectionFailure::Denied,
             _ => ConnectionFailure::Other,
         }
     }
