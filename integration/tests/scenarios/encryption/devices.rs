@@ -230,7 +230,13 @@ async fn a_proof_names_who_is_not_reached_and_who_is_exempt() {
         encryption: "mode = \"all\"\nclusters = { b = \"off\" }",
         ..LabConfig::two_by_two().unwrap()
     };
-    let lab = Lab::running(config).await.unwrap();
+    let mut lab = Lab::build(config).await.unwrap();
+    // A pair is encrypted unless both clusters exempt each other.
+    for index in 0..2 {
+        let node = lab.cluster_mut(1).node_mut(index);
+        node.set_encryption("mode = \"all\"\nclusters = { a = \"off\" }");
+    }
+    lab.start().await.unwrap();
     let node = lab.cluster(0).node(0);
     let report = until_proved(node, 3).await;
     let counts = (&report["encrypted"], &report["exempt"], &report["failed"]);
