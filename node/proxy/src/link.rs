@@ -29,14 +29,12 @@ pub const SYN_QUEUE: u16 = 0;
 /// A SYN that leaves the queue with this mark gets a reset. No mark of the eBPF programs has this bit.
 pub const REFUSED_MARK: u32 = 1 << 9;
 
-const SETTINGS: [(&str, &str); 5] = [
+const SETTINGS: [(&str, &str); 4] = [
     // An accepted socket gets the mark of its SYN, which has the client's identity.
     ("net/ipv4/tcp_fwmark_accept", "1"),
     ("net/ipv4/tcp_tw_reuse", "1"),
-    // That reuse needs TCP timestamps. Without them, sockets in TIME_WAIT must leave most source ports free.
-    ("net/ipv4/tcp_max_tw_buckets", "4096"),
-    // That limit would also end a socket in FIN_WAIT2, and reset a client that still reads. It applies only to the last 60 seconds.
-    ("net/ipv4/tcp_fin_timeout", "120"),
+    // That reuse needs TCP timestamps. Without them, sockets in TIME_WAIT must leave source ports free.
+    ("net/ipv4/tcp_max_tw_buckets", "8192"),
     // The host's own ICMP errors go to the pod, not here.
     ("net/ipv4/tcp_mtu_probing", "1"),
 ];
