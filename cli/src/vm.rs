@@ -258,12 +258,14 @@ async fn run_command(global: &GlobalArgs, args: &VmArgs) -> Result<()> {
         }
         VmCommand::Upgrade(args) => upgrade::run(&client, args, global.output).await,
         VmCommand::Revoke { name } => {
-            let machines = client.machines().await?;
             client.revoke_machine(name.clone()).await?;
+            done(global, &format!("machine {name}"), "revoked")?;
+            // The listings come last, so that their failure neither prevents nor hides the revocation.
+            let machines = client.machines().await?;
             if let Some(machine) = machines.iter().find(|of| of.name == *name) {
                 warn_of_group_lines(machine, &client.tokens().await?);
             }
-            done(global, &format!("machine {name}"), "revoked")
+            Ok(())
         }
     }
 }
