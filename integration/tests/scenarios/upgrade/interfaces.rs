@@ -234,6 +234,14 @@ fn defaults(page: &str) -> String {
     lines.collect()
 }
 
+/// The number of configurations that a release showed. It proves that none was missed in its pages.
+fn configuration_count(version: &str) -> usize {
+    match version {
+        older::V0_2_0 | older::V0_3_0 => 5,
+        _ => 7,
+    }
+}
+
 /// The configurations that a release's docs showed, by file name. It begins with the program's name.
 fn configurations(release: &Path) -> BTreeMap<String, String> {
     let store = page(release, "operations", "store.md");
@@ -251,6 +259,7 @@ fn configurations(release: &Path) -> BTreeMap<String, String> {
         let name = |number| format!("{program}.{number}.toml");
         files.extend((1..).map(name).zip(texts));
     }
+    assert_eq!(files.len(), configuration_count(older::LAST), "{files:#?}");
     files
 }
 
@@ -278,7 +287,7 @@ async fn configurations_that_the_documents_showed_are_taken() {
     for version in older::RELEASES {
         let files = std::fs::read_dir(older::recorded(version).join("configurations"));
         let files: Vec<_> = files.unwrap().map(Result::unwrap).collect();
-        assert!(files.len() >= 5, "{version}");
+        assert_eq!(files.len(), configuration_count(version), "{version}");
         for file in files {
             let name = file.file_name().into_string().unwrap();
             // Paths in it are relative to the file.
