@@ -1,7 +1,8 @@
 //! Behaviours that an upgrade changes, for the check before it.
 //!
-//! Servers store the names of all changes that they know, and no program chooses its behaviour by them. So a name that a store
-//! lacks is a change that the next upgrade brings. A new entry also needs its objects in `cli/src/upgrade/affected.rs`.
+//! A server's status lists the changes that it has, so a name that the status lacks is a change that the next upgrade brings.
+//! A server of 0.3.0 lists none, and follows the names in its store instead, which every server therefore still writes.
+//! A new entry also needs its objects in `cli/src/upgrade/affected.rs`.
 
 use serde::{Deserialize, Serialize};
 
