@@ -94,4 +94,19 @@ changes! {
     MetricsPorts = "metrics_ports",
         "the chart's ports for metrics and health move from 9962, 9964 and 9966 to 19962, 19964 and 19966",
         "change the ports in these policies, and in your own firewalls and scrape targets";
+    AllowOwnCluster = "allow_own_cluster",
+        "selectors in allow rules, the entity `cluster` and `nodes: {}` mean only this cluster",
+        "add the label `io.cilium.k8s.policy.cluster` to the selectors that must match peers, and use the entities `remote-node`, `ingress` or `cluster-mesh`";
+    EgressToOwnNode = "egress_to_own_node",
+        "a default deny of egress includes the pod's own node",
+        "allow the entity `host`, or the nodes' network, where pods need their node";
+    HostPoliciesEnforced = "host_policies_enforced",
+        "every node and VM enforces the host policies that select it, whatever `host_firewall` says",
+        "allow your own access in these policies, narrow their `nodeSelector`, or put them into audit mode";
+    NodesClosedToGuests = "nodes_closed_to_guests",
+        "through the mesh, VMs and other clusters reach a node only for Services, gateways and the mesh's own ports",
+        "allow further ports, such as SSH or the API server's, by a host policy with `enableDefaultDeny: {ingress: false}`";
+    VmsAsWorkloads = "vms_as_workloads",
+        "a VM's ingress policies also stop nodes at its underlay address, and a gateway on a VM no longer passes as `ingress` alone",
+        "admit the nodes that call such a VM, as for SSH, by the entity `cluster`; admit the labels of a VM that serves a gateway";
 }

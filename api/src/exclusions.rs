@@ -43,7 +43,7 @@ impl fmt::Display for Part {
             Masquerading => "`masquerade = \"on\"` or `masquerade_except`",
             KubeProxyReplacement => "`kube_proxy_replacement`",
             Dsr => "direct server return",
-            HostFirewall => "`host_firewall`",
+            HostFirewall => "host policies",
             Nat64 => "`nat64.enabled`",
             Vm => "a VM (`[machine]`)",
             L7Rules => "L7 rules",
@@ -125,9 +125,9 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         [Chaining, KubeProxyReplacement],
         "The first plugin relies on kube-proxy. Turn one of them off",
     ),
-    refused(
+    warned(
         [Chaining, HostFirewall],
-        "The first plugin forwards packets within the cluster. Turn one of them off",
+        "The first plugin forwards packets within the cluster, so they restrict nothing. Use that plugin's host policies",
     ),
     refused(
         [Chaining, Vm],

@@ -104,6 +104,7 @@ impl Spec {
                 POLICED,
                 POLICIES,
                 BLOCKS,
+                POLICY_VERSION,
                 CONNECTIONS,
                 KEPT,
                 BEGUN,
@@ -236,6 +237,8 @@ pub(crate) const POLICIES: Spec =
     Spec::of::<PolicyKey, PolicyValue>("policies", "POLICIES", Kind::Trie, POLICY_ENTRIES_MAX);
 pub(crate) const BLOCKS: Spec =
     Spec::of::<BlockKey, BlockValue>("blocks", "BLOCKS", Kind::Trie, BLOCKS_MAX);
+pub(crate) const POLICY_VERSION: Spec =
+    Spec::of::<u32, u32>("policy_version", "POLICY_VERSION", Kind::Array, 1);
 pub(crate) const PROXY: Spec = Spec::of::<u32, u32>("proxy", "PROXY", Kind::Array, 1);
 pub(crate) const EGRESS: Spec =
     Spec::of::<EgressKey, EgressValue>("egress", "EGRESS", Kind::Trie, EGRESS_ENTRIES_MAX);
@@ -299,6 +302,12 @@ pub(crate) const DENIALS: Spec = Spec::of::<clustermesh_ebpf_abi::DeniedCall, u3
     Kind::Hash,
     clustermesh_ebpf_abi::DENIALS_MAX,
 );
+pub(crate) const DENIED_OPEN: Spec = Spec::of::<ConnectionKey, u32>(
+    "denied_open",
+    "DENIED_OPEN",
+    Kind::Hash,
+    clustermesh_ebpf_abi::DENIED_CONNECTIONS_MAX,
+);
 pub(crate) const UNANSWERED: Spec =
     Spec::of::<ConnectionKey, Streak>("unanswered", "UNANSWERED", Kind::Hash, UNANSWERED_MAX);
 pub(crate) const EXCHANGES: Spec =
@@ -339,7 +348,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 50] = [
+pub(crate) const SPECS: [Spec; 52] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -356,6 +365,7 @@ pub(crate) const SPECS: [Spec; 50] = [
     POLICED,
     POLICIES,
     BLOCKS,
+    POLICY_VERSION,
     PROXY,
     EGRESS,
     SOURCES,
@@ -382,6 +392,7 @@ pub(crate) const SPECS: [Spec; 50] = [
     UNANSWERED,
     EXCHANGES,
     DENIALS,
+    DENIED_OPEN,
     AFFINITIES,
     MOVED_PORTS,
     NAT64,

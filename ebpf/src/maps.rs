@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use aya::maps::MapData;
 use clustermesh_ebpf_abi::{
@@ -20,8 +20,8 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::layout::{
-    AFFINITIES, ALIASES, DENIALS, DESTINATIONS, EXCHANGES, MAPPED_NETWORKS, NAT64, TUNNEL_ADDRESS,
-    UNANSWERED,
+    AFFINITIES, ALIASES, DENIALS, DENIED_OPEN, DESTINATIONS, EXCHANGES, MAPPED_NETWORKS, NAT64,
+    POLICY_VERSION, TUNNEL_ADDRESS, UNANSWERED,
 };
 use crate::layout::{
     BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
@@ -107,12 +107,16 @@ pub struct Maps {
     pub unanswered: Table<ConnectionKey, Streak>,
     /// Calls that policies have dropped; whoever reads an entry deletes it.
     pub denials: Table<clustermesh_ebpf_abi::DeniedCall, u32>,
+    /// Open TCP connections that policies have denied; whoever reads an entry deletes it.
+    pub denied_open: Table<ConnectionKey, u32>,
     /// Addresses to which this node has sent lately; whoever reads an entry deletes it.
     pub destinations: Table<Address, u32>,
     /// The handshakes of watched backends, which are written as frontends are.
     pub handshakes: Table<FrontendKey, clustermesh_ebpf_abi::HandshakeCounts>,
     /// The filter of ports that moved connections have.
     pub moved_ports: ArrayTable<u32>,
+    /// One number. After a change of it, each connection is judged again at its next reply.
+    pub policy_version: ArrayTable<u32>,
     /// The settings of the translator between IPv4 and IPv6.
     pub nat64: ArrayTable<Nat64Config>,
     /// The IPv6 address behind each of its aliases.
@@ -188,9 +192,11 @@ impl Maps {
             unanswered: table(pins, &UNANSWERED)?,
             exchanges: table(pins, &EXCHANGES)?,
             denials: table(pins, &DENIALS)?,
+            denied_open: table(pins, &DENIED_OPEN)?,
             destinations: table(pins, &DESTINATIONS)?,
             handshakes: table(pins, &crate::layout::HANDSHAKES)?,
             moved_ports: array(pins, &MOVED_PORTS)?,
+            policy_version: array(pins, &POLICY_VERSION)?,
             nat64: array(pins, &NAT64)?,
             aliases: table(pins, &ALIASES)?,
             tunnel_address: array(pins, &TUNNEL_ADDRESS)?,
@@ -247,9 +253,11 @@ impl Maps {
             unanswered: table(&UNANSWERED),
             exchanges: table(&EXCHANGES),
             denials: table(&DENIALS),
+            denied_open: table(&DENIED_OPEN),
             destinations: table(&DESTINATIONS),
             handshakes: table(&crate::layout::HANDSHAKES),
             moved_ports: ArrayTable::in_process(MOVED_PORTS.name, MOVED_PORTS.entries_max),
+            policy_version: ArrayTable::in_process(POLICY_VERSION.name, POLICY_VERSION.entries_max),
             nat64: ArrayTable::in_process(NAT64.name, NAT64.entries_max),
             aliases: table(&ALIASES),
             tunnel_address: ArrayTable::in_process(TUNNEL_ADDRESS.name, TUNNEL_ADDRESS.entries_max),
@@ -273,6 +281,19 @@ impl Maps {
     /// [`Error::Map`].
     pub fn config(&self) -> Result<Option<NodeConfig>, Error> {
         self.config.get(0)
+    }
+
+    /// Makes the programs judge open connections again. Call it after policies or the identities of addresses have changed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`].
+    pub fn raise_policy_version(&self) -> Result<(), Error> {
+        // Two writers could otherwise store one version twice, and a connection judged between them would miss a change.
+        static WRITER: Mutex<()> = Mutex::new(());
+        let _alone = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
+        let version = self.policy_version.get(0)?.unwrap_or(0);
+        self.policy_version.upsert(&[(0, version.wrapping_add(1))])
     }
 
     /// Replaces the node's settings.

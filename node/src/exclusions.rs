@@ -29,11 +29,11 @@ fn is_configured(config: &Config, part: Part) -> bool {
         }
         Part::KubeProxyReplacement => config.kube_proxy_replacement,
         Part::Dsr => dsr::is_enabled(config),
-        Part::HostFirewall => config.host_firewall,
         Part::Nat64 => Nat64::prefix(config).is_some(),
         Part::Vm => config.machine.is_some(),
         // The records decide.
         Part::ChainingWithoutProxy
+        | Part::HostFirewall
         | Part::L7Rules
         | Part::DnsRules
         | Part::Mtls
@@ -82,11 +82,12 @@ impl ExclusionsFeature {
             }
         };
         let mut causes = Vec::from_iter(among(is_used).map(ToString::to_string));
-        if config.host_firewall && config.kube_proxy_replacement {
+        let has_host_policy = is_used(Part::HostFirewall) && !config.chaining.enabled;
+        if has_host_policy && config.kube_proxy_replacement {
             let lost = records.read(|snapshot| snapshot.denials_lost_by_snat());
             causes.extend(lost.unwrap_or_default());
         }
-        if config.host_firewall {
+        if has_host_policy {
             causes.extend(
                 records
                     .read(|snapshot| snapshot.closed_listeners(config.kube_proxy_replacement))

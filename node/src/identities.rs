@@ -140,7 +140,8 @@ impl Feature for IdentitiesFeature {
 impl IdentitiesFeature {
     fn write(&self, round: &mut Round<'_>) -> Result<(), Error> {
         let (stage, model) = (round.stage, round.snapshot);
-        if stage == Stage::Prepare || self.node.config.identity_check == IdentityCheck::Cluster {
+        // VMs are checked whatever `identity_check` says.
+        if stage == Stage::Prepare {
             return Ok(());
         }
         let (map, has_peers) = (&self.node.maps.node_identities, !model.lacks_remote_pods());

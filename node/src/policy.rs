@@ -13,6 +13,7 @@ mod moved_ports;
 mod mtls;
 mod quota;
 mod reconcile;
+mod revoked;
 mod state;
 mod worker;
 
@@ -22,6 +23,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord, VERDICT_AUDITED};
 use clustermesh_ebpf::{Error, Maps};
+use clustermesh_node_core::Snapshot;
+use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{
     Awaited, Compiler, HOST_ADDRESSES_PER_IDENTITY_MAX, PolicyRecords, PolicyTables,
     RANGES_PER_IDENTITY_MAX, Room, TooLarge,
@@ -56,6 +59,8 @@ metrics! {
         conntrack_overflowed: Gauges,
         /// Denied calls that the agent did not track, because it tracks 256, or 32 of that source
         denials_untracked: Counter,
+        /// Open TCP connections that the agent has reset, because network policies no longer allow them
+        revoked_connections: Counter,
         /// Identities whose policies do not fit into the eBPF maps: their pods get and send nothing; see the log
         policies_too_large: Gauge,
         /// Addresses of DNS names that policies allow but that do not fit into the eBPF maps, counted for each identity
@@ -210,7 +215,20 @@ impl PolicyFeature {
     /// Marks the record of a packet that policies in audit mode would have dropped. `is_reply` tells whether the packet goes
     /// to the side that opened the connection.
     pub fn audit(&self, record: &mut FlowRecord, is_reply: Option<bool>) {
-        self.audited().audit(record, is_reply);
+        let audited = self.audited();
+        if audited.policed.is_empty() {
+            return;
+        }
+        let seen = (record.source_identity, record.destination_identity);
+        let in_entries = |model: &Snapshot| {
+            let nodes = &model.policies().nodes;
+            let source = nodes.in_entries(seen.0, ip(&record.source));
+            (source, nodes.in_entries(seen.1, ip(&record.destination)))
+        };
+        let judged = self.node.reconciler.read(in_entries).unwrap_or(seen);
+        (record.source_identity, record.destination_identity) = judged;
+        audited.audit(record, is_reply);
+        (record.source_identity, record.destination_identity) = seen;
     }
 
     /// Checks the proxy's verdict on a request against the plain rules of those policies, which the proxy does not know.

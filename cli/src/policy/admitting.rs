@@ -87,8 +87,8 @@ pub fn to_text(own: &str, peer: &str, policies: &[Admitting]) -> String {
         text += &format!("{more} more: see `clustermesh policy admitting {peer}`\n");
     }
     if policies.iter().any(|of| of.reason == Admission::AnyCluster) {
-        text += "To confine selectors to their own cluster, set the Helm value clustermesh.policyDefaultLocalCluster=true, \
-                 or the server's cluster.policy_default_local_cluster.\n";
+        text += "To confine selectors to their own cluster, remove the Helm value clustermesh.policyDefaultLocalCluster=false, \
+                 or the server's cluster.policy_default_local_cluster = false.\n";
     }
     text
 }

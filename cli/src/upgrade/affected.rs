@@ -16,7 +16,7 @@ use clustermesh_kubernetes_admin::access::Installation;
 use clustermesh_kubernetes_admin::settings;
 use clustermesh_node_core::policy::{PolicyRecords, PolicyRef};
 use clustermesh_process::release::is_too_old;
-use clustermesh_rpc::v1::{MeshStatusResponse, machine};
+use clustermesh_rpc::v1::{MeshStatusResponse, PolicyReport, machine};
 
 use crate::{explain, policy};
 
@@ -125,7 +125,7 @@ impl<'a> Cluster<'a> {
                 self.machines(|state| state == machine::State::Stale)
                     .await?
             }
-            Change::VmEncryption => {
+            Change::VmEncryption | Change::VmsAsWorkloads => {
                 self.machines(|state| state != machine::State::Revoked)
                     .await?
             }
@@ -141,6 +141,23 @@ impl<'a> Cluster<'a> {
             }
             Change::MetricsPorts if self.chart.is_none() => Vec::new(),
             Change::MetricsPorts => named(self.policies().await?.closing_hosts()),
+            Change::AllowOwnCluster if self.status.peers.is_empty() => Vec::new(),
+            Change::AllowOwnCluster => named(self.policies().await?.with_unconfined_permissions()),
+            Change::EgressToOwnNode if self.all_nodes(|of| of.to_node || of.for_node) => Vec::new(),
+            Change::EgressToOwnNode => named(self.policies().await?.closing_egress()),
+            Change::HostPoliciesEnforced if self.all_nodes(|of| of.host_firewall) => Vec::new(),
+            Change::HostPoliciesEnforced => named(self.policies().await?.restricting_hosts()),
+            Change::NodesClosedToGuests => {
+                let guests = self
+                    .nodes
+                    .iter()
+                    .filter(|of| of.cluster != own || of.machine().is_some());
+                let guest = |node: &Node| match node.cluster == own {
+                    true => "the VMs of this cluster".to_owned(),
+                    false => member(node, own),
+                };
+                Vec::from_iter(BTreeSet::from_iter(guests.map(guest)))
+            }
             // The store has no trace of these three.
             Change::StrictWait => vec!["scripts that call it".to_owned()],
             Change::ServiceFields => if_any(
@@ -152,6 +169,12 @@ impl<'a> Cluster<'a> {
                 "any cluster that reads this one without an entry in its [[peers]]; the servers cannot tell whether there is one",
             ),
         })
+    }
+
+    /// Whether each agent reports that it enforces policies in this way.
+    fn all_nodes(&self, enforces: impl Fn(&PolicyReport) -> bool) -> bool {
+        let mut nodes = self.status.nodes.iter();
+        nodes.all(|node| node.policies.as_ref().is_some_and(&enforces))
     }
 
     async fn policies(&self) -> Result<PolicyRecords> {

@@ -51,7 +51,7 @@ pub struct ClusterConfig {
     #[serde(default = "default_settle_seconds")]
     pub settle_seconds: u32,
     /// Selectors in the rules that allow or pass traffic mean only this cluster, unless they name one.
-    #[serde(default)]
+    #[serde(default = "default_policy_default_local_cluster")]
     pub policy_default_local_cluster: bool,
     /// For each peer, the ranges of its nodes' addresses besides the subnets in which it was first seen.
     #[serde(default)]
@@ -67,6 +67,10 @@ pub struct ClusterConfig {
     /// `hubble.port` of the agents. The server connects clients to it that cannot reach the nodes.
     #[serde(default = "default_agent_port")]
     pub agent_port: u16,
+}
+
+const fn default_policy_default_local_cluster() -> bool {
+    true
 }
 
 fn one_or_list<'de, D: Deserializer<'de>, T: DeserializeOwned>(

@@ -223,7 +223,7 @@ ciliumCRDs: false
 clustermesh:
   # Selectors in the rules of network policies mean only this cluster's pods and nodes, unless they name a cluster, as in Cilium
   # since 1.19. false: they mean those of all connected clusters. See docs/guides/policy.md, "Other clusters".
-  policyDefaultLocalCluster: false
+  policyDefaultLocalCluster: true
 
 proxy:
   # A pod on each node enforces the HTTP rules of policies: docs/guides/http-policy.md. Without it their ports are closed.
@@ -365,7 +365,7 @@ node:
   # See docs/guides/networking.md.
   routing: ""
   # A default deny of egress includes the pod's own node, as in Cilium: docs/guides/policy.md.
-  egressPoliciesForNode: false
+  egressPoliciesForNode: true
   # A second pod on each node answers DNS queries while the agent restarts. Turn it on for policies with toFQDNs or rules.dns:
   # docs/guides/dns.md.
   standbyResolver: false

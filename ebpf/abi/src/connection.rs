@@ -41,6 +41,9 @@ pub const CONNECTION_PROXIED: u32 = 1 << 7;
 /// [`ConnectionValue::flags`]: the proxy only observes the connection. This bit and [`CONNECTION_PROXIED`] then last as long as it does.
 pub const CONNECTION_OBSERVED: u32 = 1 << 8;
 
+/// Open TCP connections that policies have denied, and that the agent has not read yet. Others are noted at a later retransmission.
+pub const DENIED_CONNECTIONS_MAX: u32 = 4_096;
+
 /// [`ConnectionKey::kind`]: a connection of a pod of this node, as the pod sends.
 pub const CONNECTION_OF_POD: u8 = 0;
 /// [`ConnectionKey::kind`]: a datagram in fragments whose first one passed. In place of ports stands what the fragments
@@ -148,6 +151,13 @@ pub const fn mixed(word: u32) -> u32 {
     word ^ (word >> 16)
 }
 
+/// Stands for the policies of the identity `own` at one version of the node's policy maps.
+#[must_use]
+#[inline(always)]
+pub const fn policy_stamp(version: u32, own: u32) -> u32 {
+    mixed(version) ^ own
+}
+
 /// [`ConnectionKey::tag`] of a key that is read by words.
 #[must_use]
 #[inline(always)]
@@ -215,7 +225,7 @@ impl ConnectionKey {
     }
 }
 
-/// State of a connection. In entries of pods, the fields between `tag` and `seen_seconds` are zero.
+/// State of a connection. In entries of pods, the addresses are zero, and the ports are [`Self::judged`].
 #[repr(C, align(4))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionValue {
@@ -231,6 +241,7 @@ pub struct ConnectionValue {
     /// New receiver, mapped.
     pub destination: Address,
     /// The device by which the translated packets leave. For a backend's replies, 0 lets the host's routes decide.
+    /// An entry of a pod has [`Self::client`] instead.
     pub ifindex: u32,
     /// When the last packet passed, seconds since the machine started.
     pub seen_seconds: u32,
@@ -250,6 +261,30 @@ impl ConnectionValue {
     /// See [`Self::egress_path`].
     pub const fn set_egress_path(&mut self, path: u32) {
         self.by_kind = path;
+    }
+
+    /// Of a pod's entry: the identity under which the other side has opened the connection; 0 = unknown.
+    #[must_use]
+    pub const fn client(&self) -> u32 {
+        self.ifindex
+    }
+
+    /// See [`Self::client`].
+    pub const fn set_client(&mut self, identity: u32) {
+        self.ifindex = identity;
+    }
+
+    /// Of a pod's entry: the [`policy_stamp`] under which a reply last passed; 0 = none.
+    #[must_use]
+    pub const fn judged(&self) -> u32 {
+        let ([a, b], [c, d]) = (self.source_port_be, self.destination_port_be);
+        u32::from_ne_bytes([a, b, c, d])
+    }
+
+    /// See [`Self::judged`].
+    pub const fn set_judged(&mut self, stamp: u32) {
+        let [a, b, c, d] = stamp.to_ne_bytes();
+        (self.source_port_be, self.destination_port_be) = ([a, b], [c, d]);
     }
 
     /// Of a UDP client's entry: the list that its backend is from. A TCP client's has the sequence number of its SYN instead.

@@ -84,11 +84,13 @@ pub enum DropReason {
     Nat64Refused = 34,
     /// The node has no IPv4 alias left for another IPv6 address. See docs/reference/limits.md#nat64.
     AliasesFull = 35,
+    /// The packet is a reply on an open connection that network policies no longer allow.
+    PolicyRevoked = 36,
 }
 
 impl DropReason {
     /// All reasons, in the order of their numbers.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::Malformed,
         Self::VlanTagged,
         Self::UnknownEthertype,
@@ -125,6 +127,7 @@ impl DropReason {
         Self::Untranslatable,
         Self::Nat64Refused,
         Self::AliasesFull,
+        Self::PolicyRevoked,
     ];
 
     /// Label of the metric.
@@ -156,6 +159,7 @@ impl DropReason {
             Self::NotForHere => "not-for-here",
             Self::PolicyDenied => "policy-denied",
             Self::PolicyFragment => "policy-fragment",
+            Self::PolicyRevoked => "policy-revoked",
             Self::NoEgressGateway => "no-egress-gateway",
             Self::NoBackend => "no-backend",
             Self::NoProxy => "no-proxy",

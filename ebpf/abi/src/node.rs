@@ -37,7 +37,7 @@ pub const NODE_NARROW: u16 = 1 << 5;
 pub const NODE_GATEWAY: u16 = 1 << 6;
 /// [`NodeValue::flags`]: the node knows this node's pods by mapped addresses, see [`NodeValue::srv6_node`].
 pub const NODE_STAND_IN: u16 = 1 << 7;
-/// [`NodeValue::flags`]: the node is a VM that has joined by itself. It takes no part in direct server return.
+/// [`NodeValue::flags`]: the node is a VM that has joined by itself. It takes no part in direct server return, and has only its own permissions.
 pub const NODE_MACHINE: u16 = 1 << 8;
 /// [`NodeValue::flags`]: the node knows this one by its tunnel address, in place of [`crate::NodeConfig::underlay_v4`].
 pub const NODE_TUNNEL_ADDRESS: u16 = 1 << 9;

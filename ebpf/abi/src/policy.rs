@@ -46,6 +46,8 @@ pub const POLICED_MTLS_LABELLED: u32 = 1 << 13;
 /// [`PolicedValue::flags`]: the pods accept TCP in clear text only from their own node, and send none to an address in a pod
 /// CIDR that has no record.
 pub const POLICED_MTLS_STRICT: u32 = 1 << 14;
+/// [`PolicedValue::flags`]: some entries of these pods are only for this cluster's hosts, so those of peers count as [`of_peer`].
+pub const POLICED_PEER_HOSTS: u32 = 1 << 15;
 /// Port of the tunnels between proxies (HBONE).
 pub const MTLS_PORT: u16 = 15_008;
 
@@ -90,6 +92,18 @@ pub const fn all_of_cluster(identity: u32) -> u32 {
         return identity;
     }
     OTHER_IS_CLUSTER | IdentitySplit::CLUSTERS_511.cluster_of(identity)
+}
+
+/// The value of [`PolicyKey::other`] for a node, a health address or a gateway of another cluster. Other identities stay as they are.
+/// No packet carries these numbers, which are reserved, and which Cilium does not use.
+#[must_use]
+pub const fn of_peer(identity: u32) -> u32 {
+    match identity {
+        crate::IDENTITY_HEALTH | crate::IDENTITY_REMOTE_NODE | crate::IDENTITY_INGRESS => {
+            identity + 240
+        }
+        _ => identity,
+    }
 }
 
 /// Bits of a [`PolicyKey`] before the protocol: they always count.

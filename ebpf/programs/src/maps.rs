@@ -131,6 +131,10 @@ pub static POLICIES: LpmTrie<[u32; 3], PolicyValue> =
 pub static BLOCKS: LpmTrie<[u32; 5], BlockValue> =
     LpmTrie::with_max_entries(BLOCKS_MAX, BPF_F_NO_PREALLOC);
 
+/// The agent counts it up after each write to those three maps.
+#[map]
+pub static POLICY_VERSION: Array<u32> = Array::with_max_entries(1, 0);
+
 /// The host's end of the proxy's veth pair; 0 without a proxy.
 #[map]
 pub static PROXY: Array<u32> = Array::with_max_entries(1, 0);
@@ -167,7 +171,7 @@ pub static QUOTA_CEILINGS: Array<u32> = Array::with_max_entries(QUOTA_SLOTS, 0);
 #[map]
 pub static FULL_UNTIL: PerCpuArray<u32> = PerCpuArray::with_max_entries(1, 0);
 
-/// TCP connections of pods without policies: who began them.
+/// TCP connections and UDP flows of pods without policies: who began them.
 #[map]
 pub static BEGUN: LruHashMap<ConnectionKey, ConnectionValue> =
     LruHashMap::with_max_entries(BEGUN_MAX, 0);
@@ -223,6 +227,13 @@ pub static DESTINATIONS: HashMap<Address, u32> =
 #[map]
 pub static DENIALS: HashMap<clustermesh_ebpf_abi::DeniedCall, u32> =
     HashMap::with_max_entries(clustermesh_ebpf_abi::DENIALS_MAX, BPF_F_NO_PREALLOC);
+
+/// Open TCP connections that policies have denied; the agent reads and deletes the entries.
+#[map]
+pub static DENIED_OPEN: HashMap<ConnectionKey, u32> = HashMap::with_max_entries(
+    clustermesh_ebpf_abi::DENIED_CONNECTIONS_MAX,
+    BPF_F_NO_PREALLOC,
+);
 
 /// Calls that get no answer. An answer deletes an entry, and the agent deletes those that no longer change.
 #[map]

@@ -1,14 +1,15 @@
 //! Network policies: what may leave a pod, and what may enter one. A machine that is itself a workload counts as a pod.
 //!
 //! Every packet of the side that began a connection is evaluated, so that a changed policy counts for established connections,
-//! too. Replies pass by the connection. The programs also note who began the TCP connections of pods without policies.
-//! Otherwise a first policy would not know it.
+//! too. Replies pass by the connection, which is [judged again](replies) after each change. The programs also note who began the
+//! connections of pods without policies. Otherwise a first policy would not know it.
 
 pub mod cleartext;
 pub mod dns;
 pub mod host;
 pub mod identity;
 pub mod proxy;
+mod replies;
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::maps::lpm_trie::Key;
@@ -16,9 +17,9 @@ use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS,
     DIRECTION_OUTSIDE, DropReason, EndpointValue, IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST,
     IDENTITY_WORLD, MARK_MASK, NodeConfig, POLICED_BLOCKS, POLICED_DENIES, POLICED_EGRESS,
-    POLICED_HOST, POLICED_INGRESS, POLICED_OBSERVED, POLICED_PROXIED, POLICED_TO_HOST,
-    POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK, REFERRAL_PORT, RESERVED_IDENTITY_MAX,
-    all_of_cluster,
+    POLICED_HOST, POLICED_INGRESS, POLICED_OBSERVED, POLICED_PEER_HOSTS, POLICED_PROXIED,
+    POLICED_TO_HOST, POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK, REFERRAL_PORT,
+    RESERVED_IDENTITY_MAX, all_of_cluster,
 };
 
 use crate::conntrack::pod::{self, Standing};
@@ -42,6 +43,7 @@ const MALFORMED: u32 = 3;
 const FULL: u32 = 4;
 const OVER_QUOTA: u32 = 5;
 const FORGED: u32 = 6;
+const REVOKED: u32 = 7;
 
 /// Evaluates what a pod sends. Anything but [`Action::PASS`] has been the end of the packet's way.
 ///
@@ -68,7 +70,7 @@ fn sent_by(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<Action, Dr
 /// The verdict of the entries that need no proxy.
 #[inline(always)]
 fn plain_egress(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
-    if flags == 0 && !seen.packet.begins() {
+    if flags == 0 && !seen.packet.may_begin() {
         return Ok(());
     }
     let how = flags | IS_EGRESS;
@@ -112,7 +114,7 @@ pub fn ingress(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), Dr
     if flags & POLICED_PROXIED != 0 {
         return proxy::enter(frame, seen, own, flags);
     }
-    if flags == 0 && !seen.packet.begins() {
+    if flags == 0 && !seen.packet.may_begin() {
         return Ok(());
     }
     conclude(enforce_policy(frame.skb, own, seen.identity, flags))
@@ -247,6 +249,7 @@ fn conclude(verdict: u32) -> Result<(), DropReason> {
         FULL => DropReason::ConnectionsFull,
         OVER_QUOTA => DropReason::ConnectionQuota,
         FORGED => DropReason::TunnelForgedIdentity,
+        REVOKED => DropReason::PolicyRevoked,
         _ => DropReason::PolicyDenied,
     })
 }
@@ -260,6 +263,7 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
         seen,
         policy_direction,
         denied_port,
+        is_open,
         connection,
         ..
     }) = Scratch::here()
@@ -267,6 +271,7 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
         return MALFORMED;
     };
     let packet = &seen.packet;
+    *is_open = 0;
     *policy_direction = if is_egress {
         DIRECTION_EGRESS
     } else {
@@ -297,12 +302,30 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
         return MALFORMED;
     };
     if how & (POLICED_INGRESS | POLICED_EGRESS | POLICED_OBSERVED) == 0 {
-        connection.note_begin(is_egress);
+        connection.note_begin(is_egress, other);
         return PASSES;
     }
     let known = connection.known(place.is_first);
     let standing = pod::standing(known.flags, place, is_egress);
-    if is_enforced && standing == Standing::Request {
+    *is_open = connection.is_open(place, known).into();
+    // Both ends must learn that a denied connection is over. After lost data, that takes an RST, a challenge ACK and another RST.
+    // Under L7 rules the denial is what leads a packet to the proxy.
+    let is_judged = if known.is_under_rules() {
+        true
+    } else if connection.has_ended(place, known) {
+        replies::policy_has_data(skb) != 0
+    } else {
+        *is_open == 0 || !connection.is_reset()
+    };
+    let mut is_revoked = false;
+    if standing == Standing::Reply {
+        is_revoked = is_judged
+            && connection.can_be_judged(place, known)
+            && replies::policy_still_allows(own, how) == 0;
+    } else {
+        connection.set_client(other);
+    }
+    if is_enforced && is_judged && standing == Standing::Request {
         if policy_allows(own, other, how, place.port.into()) == 0 {
             *denied_port = place.port;
             return DENIED;
@@ -318,7 +341,11 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
         Err(DropReason::ConnectionsFull) => return FULL,
         Err(_) => return OVER_QUOTA,
     }
+    // A denied reply renews the entry too. Otherwise the flow would go on after its expiry, as one of the other side.
     connection.note(place, is_egress, standing, known);
+    if is_revoked {
+        return REVOKED;
+    }
     if packet.datagram != 0 {
         return policy_note_datagram(how);
     }
@@ -389,6 +416,11 @@ impl Keys {
     /// `what`: see [`PolicyWords`].
     #[inline(always)]
     fn name(&mut self, packet: &Packet, other: u32, how: u32, what: u32) -> bool {
+        let other = if how & POLICED_PEER_HOSTS == 0 {
+            other
+        } else {
+            host::policy_host(other, how)
+        };
         let key = &mut self.policy;
         key.direction_protocol_port = what;
         key.other = other;

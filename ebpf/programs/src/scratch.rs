@@ -36,6 +36,8 @@ pub struct Scratch {
     pub denied_port: u16,
     /// Ports and destination of the SYN that was moved last, folded; 0 once it has its flow record.
     pub moved: u32,
+    /// Not 0: the packet that policies judged last belongs to an open TCP connection.
+    pub is_open: u32,
     pub connection: Connection,
     pub keys: Keys,
 }
@@ -137,8 +139,10 @@ impl Seen {
     /// None in fact: the map's only entry always exists.
     #[inline(always)]
     pub fn begin() -> Result<&'static mut Self, DropReason> {
-        let Scratch { seen, keys, .. } = Scratch::here().ok_or(DropReason::NotConfigured)?;
-        keys.ipcache.forget();
+        let all = Scratch::here().ok_or(DropReason::NotConfigured)?;
+        all.keys.ipcache.forget();
+        all.is_open = 0;
+        let seen = &mut all.seen;
         seen.packet = Packet::EMPTY;
         seen.identity = 0;
         seen.recorded_identity = 0;

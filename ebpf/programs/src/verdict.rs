@@ -193,6 +193,7 @@ extern "C" fn account(hook: u32, action: u32) -> u32 {
     } else {
         count_drop(number);
         failures::note_denial(number);
+        failures::note_denied_connection(number);
     }
     if config.flags & CONFIG_FLOWS == 0 {
         return 0;

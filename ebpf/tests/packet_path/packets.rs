@@ -22,6 +22,7 @@ mod pass;
 mod policy;
 mod proxy;
 mod random_policies;
+mod revoked;
 mod sidecar;
 mod srv6;
 mod stand_in;

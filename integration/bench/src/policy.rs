@@ -60,7 +60,11 @@ pub async fn run_all(
     wanted: &Wanted,
     progress: &dyn Fn(&str),
 ) -> Result<Vec<Figure>> {
-    Lab::within(LabConfig::two_by_two()?, async |lab| {
+    let config = LabConfig {
+        selects_all_clusters: true,
+        ..LabConfig::two_by_two()?
+    };
+    Lab::within(config, async |lab| {
         measure(lab, rounds, wanted, progress).await
     })
     .await

@@ -478,9 +478,8 @@ async fn measure(lab: &mut Lab, size: u32, setup: Setup, seconds: u32) -> Result
     fill(a, size, has_keys).await?;
     if setup == Setup::Full {
         a.apply(HOST_POLICY).await?;
-        a.node_mut(0).edit_config(|text| {
-            format!("map_scale = 8\nhost_firewall = true\nnat64.enabled = true\n{text}")
-        });
+        a.node_mut(0)
+            .edit_config(|text| format!("map_scale = 8\nnat64.enabled = true\n{text}"));
     }
     step("the agent starts");
     a.node_mut(0).start_agent().await?;

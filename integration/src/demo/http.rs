@@ -17,7 +17,12 @@ pub async fn enforced(scene: &mut Scene) -> Result<Measured> {
     let (api, server) = add_api(cluster, API_NODE).await?;
     // With sabotage the rule allows every method.
     let method = if scene.sabotaged() { "'.*'" } else { "GET" };
-    cluster.apply(&POLICY.replace("GET", method)).await?;
+    let everywhere =
+        "{app: web}, matchExpressions: [{key: io.cilium.k8s.policy.cluster, operator: Exists}]";
+    let policy = POLICY
+        .replace("GET", method)
+        .replace("{app: web}", everywhere);
+    cluster.apply(&policy).await?;
     let flows = judge(scene, &api).await;
     // Later rows count pods. The Workload stays, or the server would release its identity while a row checks that no record goes.
     drop(server);

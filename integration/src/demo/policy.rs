@@ -24,7 +24,8 @@ pub async fn enforced(scene: &mut Scene) -> Result<Measured> {
     let policy = format!(
         "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata:\n  namespace: {NAMESPACE}\n  name: web\n\
          spec:\n  podSelector:\n    matchLabels:\n      app: {app}\n  ingress:\n    - from:\n        - podSelector:\n            \
-         matchLabels:\n              app: client\n      ports:\n        - port: {BACKEND_PORT}\n"
+         matchLabels:\n              app: client\n            matchExpressions:\n              \
+         - {{key: io.cilium.k8s.policy.cluster, operator: Exists}}\n      ports:\n        - port: {BACKEND_PORT}\n"
     );
     let cluster = scene.lab.cluster(0);
     let begun = Instant::now();

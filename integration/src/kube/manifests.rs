@@ -17,7 +17,7 @@ kind: NetworkPolicy
 metadata: {{namespace: {NAMESPACE}, name: clients-only}}
 spec:
   podSelector: {{matchLabels: {{app: web}}}}
-  ingress: [{{from: [{{podSelector: {{matchLabels: {{app: client}}}}}}]}}]
+  ingress: [{{from: [{{podSelector: {{matchLabels: {{app: client}}, matchExpressions: [{{key: io.cilium.k8s.policy.cluster, operator: Exists}}]}}}}]}}]
 "#
     )
 }

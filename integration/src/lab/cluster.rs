@@ -41,6 +41,7 @@ pub struct Cluster {
     replicas: Vec<Replica>,
     nodes: Vec<Node>,
     same_pod_range: bool,
+    selects_all_clusters: bool,
     server_keys: String,
     server_sections: &'static str,
     server_edit: fn(String) -> String,
@@ -95,6 +96,7 @@ impl Cluster {
             replicas: Vec::new(),
             nodes: Vec::new(),
             same_pod_range: lab.config().same_pod_range,
+            selects_all_clusters: lab.config().selects_all_clusters,
             server_keys: String::new(),
             server_sections: "",
             server_edit: std::convert::identity,
@@ -356,6 +358,10 @@ impl Cluster {
         } else {
             id
         };
+        let selectors = match self.selects_all_clusters {
+            true => "policy_default_local_cluster = false\n",
+            false => "",
+        };
         let mut config = format!(
             r#"{keys}data_dir = "{data}"
 listen_client = "0.0.0.0:2379"
@@ -365,7 +371,7 @@ listen_admin = "127.0.0.1:9962"
 name = "{name}"
 id = {id}
 settle_seconds = 0
-pod_cidr_v4 = "10.{pods}.0.0/16"
+{selectors}pod_cidr_v4 = "10.{pods}.0.0/16"
 pod_cidr_v6 = "fd0c:{id}::/48"
 service_cidr_v4 = "10.1{id:02}.0.0/16"
 service_cidr_v6 = "fd60:{id}::/112"

@@ -87,6 +87,8 @@ pub struct LabConfig {
     pub encryption: &'static str,
     /// Whether pods of all clusters have the same IPv4 range.
     pub same_pod_range: bool,
+    /// Whether the selectors of allow rules match the pods of all clusters, unlike by default.
+    pub selects_all_clusters: bool,
     /// Whether each cluster has a CA of its own, and begins without peers. Otherwise all share one CA, and are peers.
     pub separate: bool,
     /// Whether the kernel programs of egress gateways translate in place of netfilter.
@@ -113,6 +115,7 @@ impl LabConfig {
             underlay_v6: false,
             encryption: "",
             same_pod_range: false,
+            selects_all_clusters: false,
             separate: false,
             fast_egress: true,
             binaries: binaries_folder()?,

@@ -2,6 +2,7 @@
 
 mod api_server;
 mod audit;
+mod defaults;
 mod dns;
 mod enforcement;
 mod fqdn;

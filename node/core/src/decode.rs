@@ -6,6 +6,7 @@ mod checks;
 use std::net::IpAddr;
 
 use base64::Engine as _;
+use clustermesh_api::limits::MAX_OTHER_ADDRESSES_PER_NODE;
 use clustermesh_api::{
     IdentitySplit, Record, RecordError, RecordKey,
     address::parse_address,
@@ -189,6 +190,14 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         routers: of_type(&AddressType::CiliumInternalIP),
         unaccepted_addresses: (node.extension.iter().filter(|_| !is_own))
             .flat_map(|copy| &copy.unaccepted_addresses)
+            .map(IpAddr::to_canonical)
+            .collect(),
+        claimed_addresses: (node.extension.iter().filter(|_| !is_own))
+            .flat_map(|copy| {
+                copy.other_addresses
+                    .iter()
+                    .take(MAX_OTHER_ADDRESSES_PER_NODE)
+            })
             .map(IpAddr::to_canonical)
             .collect(),
         other_addresses: of_own.map_or_else(Vec::new, |own| own.other_addresses.clone()),

@@ -26,6 +26,7 @@ mod quota;
 mod remote;
 mod requests;
 mod retained;
+mod revoked;
 mod tables;
 mod verdict;
 
@@ -74,6 +75,7 @@ pub use quota::Census;
 pub use remote::{Awaited, Interest, Numbering, RemoteSet};
 pub use requests::L7Rules;
 pub use retained::{IDENTITY_ORPHAN, Retained};
+pub use revoked::RevokedConnections;
 pub use tables::{PolicyStep, PolicyTables};
 
 /// Namespace and name of a policy.

@@ -58,6 +58,8 @@ pub struct NodeRecord {
     pub routers: Vec<IpAddr>,
     /// The addresses of a peer's node that our server has not accepted.
     pub unaccepted_addresses: Vec<IpAddr>,
+    /// Further addresses of a peer's node, by its own word. They only restrict it.
+    pub claimed_addresses: Vec<IpAddr>,
     /// Further addresses of a node of this cluster, by its own word.
     pub other_addresses: Vec<IpAddr>,
     /// The same for those with a prefix of /32 or /128, and those of loopback and dummy devices.

@@ -34,6 +34,10 @@ const PING_V6: u16 = 128;
 const FOR_NODE: &str = "a network policy is for this node itself; `nft list table inet clustermesh_host` \
                         there has its rules";
 
+/// Said of a connection from a VM or another cluster to a node.
+const FOR_GUESTS: &str = "no Service has this backend, and a node admits VMs and other clusters only to Services, gateways and the \
+                          mesh's own ports; a host policy can allow more";
+
 /// Why a connection under L7 rules does not reach the proxy.
 const NO_PROXY: &str = "the node has no working proxy; see `clustermesh status`";
 const BESIDE_MESH: &str = "only connections through the mesh reach the machine's proxy";
@@ -383,13 +387,18 @@ fn enter(
     if world.is_some_and(|world| world.judges_machine(to, PolicyType::Ingress)) {
         return step(Verdict::Unknown, FOR_NODE);
     }
-    if let Some(text) = exemption(to, from, protocol) {
-        return step(Verdict::Allowed, text);
-    }
     let is_beside_mesh = is_beside_mesh(worlds, from, to);
-    if is_beside_mesh && from.identity <= RESERVED_IDENTITY_MAX {
-        let text =
-            "network policies do not limit what a node sends to a machine's underlay address";
+    let is_vm = |side: &Side| side.kind == Kind::Machine && side.identity > RESERVED_IDENTITY_MAX;
+    let is_guest = from.kind != Kind::Outside && (from.cluster != to.cluster || is_vm(from));
+    let is_probe = from.kind == Kind::Machine && is_icmp(protocol);
+    if is_guest
+        && to.kind == Kind::Machine
+        && !(is_vm(to) || is_probe || is_beside_mesh || enforcement.is_on_trial)
+        && !worlds.iter().any(|of| of.has_backend(to.address, port))
+    {
+        return step(Verdict::Unknown, FOR_GUESTS);
+    }
+    if let Some(text) = exemption(to, from, protocol) {
         return step(Verdict::Allowed, text);
     }
     let is_own_node = from.kind == Kind::Machine

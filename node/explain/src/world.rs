@@ -237,6 +237,24 @@ impl World {
                 .has_host_policy(&side.cluster, &side.node, direction)
     }
 
+    /// Whether a Service has a backend at this address and port.
+    pub(super) fn has_backend(&self, address: IpAddr, port: Option<u16>) -> bool {
+        let mut groups = self.changes.iter().flat_map(|change| match change {
+            Change::Slice {
+                slice: Some(slice), ..
+            } => std::slice::from_ref(&slice.group),
+            Change::LegacyBackends {
+                groups: Some(groups),
+                ..
+            } => groups,
+            _ => &[],
+        });
+        groups.any(|group| {
+            group.endpoints.iter().any(|of| of.address == address)
+                && group.ports.iter().any(|of| Some(of.port) == port)
+        })
+    }
+
     /// The node of this cluster that has a further address, if host policies decide what it receives.
     pub(super) fn firewall_at(&self, address: IpAddr) -> Option<Side> {
         let (cluster, node, _) = self.nodes().find(|(_, _, record)| {

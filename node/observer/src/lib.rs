@@ -342,7 +342,7 @@ const fn hubble_reason(reason: DropReason) -> HubbleReason {
         | DropReason::MtlsRequired
         | DropReason::MtlsPort
         | DropReason::MeshUnknown => HubbleReason::UnencryptedTraffic,
-        DropReason::PolicyDenied => HubbleReason::PolicyDenied,
+        DropReason::PolicyDenied | DropReason::PolicyRevoked => HubbleReason::PolicyDenied,
         DropReason::PolicyFragment => HubbleReason::FirstLogicalDatagramFragmentNotFound,
         DropReason::NoEgressGateway => HubbleReason::NoEgressGateway,
         DropReason::NoBackend => HubbleReason::ServiceBackendNotFound,

@@ -123,11 +123,11 @@ pub struct Config {
     #[serde(default)]
     pub policies_for_node: bool,
     /// Whether a default deny of egress includes the pod's own node. `policies_for_node` implies it.
-    #[serde(default)]
+    #[serde(default = "default_egress_policies_for_node")]
     pub egress_policies_for_node: bool,
-    /// Whether policies for nodes (`nodeSelector`) limit what comes to this node itself, and what it sends.
-    #[serde(default)]
-    pub host_firewall: bool,
+    /// It has no effect. The manual of 0.3.0 told operators to set it.
+    #[serde(default, skip_serializing)]
+    pub host_firewall: Option<bool>,
     /// The networks in which policies believe the further addresses of other nodes. Empty: those to which this node is attached.
     #[serde(default)]
     pub node_networks: std::collections::BTreeSet<IpNetwork>,
@@ -347,6 +347,9 @@ fn default_cgroup() -> PathBuf {
 }
 fn default_admin() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 9964))
+}
+const fn default_egress_policies_for_node() -> bool {
+    true
 }
 const fn default_probe_interval() -> u64 {
     INTERVAL_MS_DEFAULT

@@ -9,7 +9,6 @@ use clustermesh_ebpf::abi::{
 };
 use clustermesh_node_core::policy::{HOST_LOG_AUDITED, HOST_LOG_GROUP};
 use clustermesh_observer::denied_flow;
-use clustermesh_process::step::{Purpose, Step};
 use clustermesh_proxy_core::feed::DeniedConnection;
 
 use super::FlowsFeature;
@@ -19,13 +18,8 @@ use crate::policy::host::FORWARD_TABLE;
 
 pub(super) async fn run(flows: Arc<FlowsFeature>) {
     let Err(error) = follow(&flows).await;
-    if flows.node.config.host_firewall {
-        static LOG: Step = Step::new(
-            Purpose::KernelFeature,
-            "host policies have no flows, which need the kernel module nfnetlink_log",
-        );
-        LOG.fail(error);
-    }
+    // Most nodes have no host policy, so this is no fault of theirs.
+    tracing::info!(%error, "packets that this node denies for itself have no flows, which need the kernel module nfnetlink_log");
 }
 
 async fn follow(flows: &FlowsFeature) -> io::Result<!> {

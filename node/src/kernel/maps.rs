@@ -44,7 +44,10 @@ pub fn take(maps: &Maps, step: &Step) -> Result<(), Error> {
             maps.forget_sent(keys)
         }
         Step::NodeAddresses(entries) => write(&maps.node_addresses, entries),
-        Step::Ipcache(entries) => write(&maps.ipcache, entries),
+        Step::Ipcache(entries) => {
+            write(&maps.ipcache, entries)?;
+            maps.raise_policy_version()
+        }
         Step::Backends(entries) => write(&maps.backends, entries),
         Step::Frontends(entries) => write(&maps.frontends, entries),
     }

@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{HOMEWARDS_MARK, NAT64_GROWTH_BYTES};
 use clustermesh_nftables::End::{Destination, Source};
-use clustermesh_nftables::{Chain, Hook, Ip, Rule, ct, priority};
+use clustermesh_nftables::{Chain, Hook, Rule, priority};
 use clustermesh_node_core::nat64::ALIAS_NETWORK;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
@@ -23,8 +23,6 @@ const DEVICE_MTU_BYTES: u32 = 65_535;
 const TUNNEL_BYTES: u32 = 70;
 /// Smallest MTU of IPv6 (RFC 8200, 5).
 const V6_MTU_BYTES_MIN: u32 = 1_280;
-/// Types of the echo requests by which nodes probe each other.
-const ECHO_REQUEST: [(Ip, u8); 2] = [(Ip::V4, 8), (Ip::V6, 128)];
 
 /// Creates the device if it is missing, and returns its index.
 pub(super) async fn ensure_device(handle: &Handle) -> anyhow::Result<u32> {
@@ -105,18 +103,5 @@ pub fn guards(config: &Config) -> Vec<Chain> {
     // Without their routes, packets that no policy has seen yet would leave by the default route.
     let strays = Chain::filter("nat64_strays", Hook::Postrouting, priority::FILTER)
         .with(drops(Rule::new().not_oif("cm_*"), Destination));
-    let mut chains = vec![external, strays];
-    if config.host_firewall {
-        // Host policies would take a translated pod for the world.
-        let new = || Rule::new().ct_state(ct::NEW);
-        let probes = ECHO_REQUEST.map(|(ip, kind)| Rule::new().icmp(ip, &[kind]).accept());
-        for (name, hook, end) in [
-            ("nat64_in", Hook::Input, Source),
-            ("nat64_out", Hook::Output, Destination),
-        ] {
-            let chain = Chain::filter(name, hook, priority::FILTER);
-            chains.push(chain.with(probes.clone()).with(drops(new(), end)));
-        }
-    }
-    chains
+    vec![external, strays]
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clustermesh_api::limits::MAX_OTHER_ADDRESSES_PER_NODE;
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
+use clustermesh_ebpf::abi::REFERRAL_PORT;
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
 use clustermesh_node_core::policy::Machine;
@@ -176,6 +177,8 @@ impl PolicyFeature {
         let prefixes = model.mesh_prefixes().into_iter();
         let pods = prefixes.filter(|of| of.kind == PrefixKind::Pods);
         let pods: Vec<IpNetwork> = pods.map(|of| of.prefix).collect();
+        // Servers call a VM that has lost them, and relay the requests for its flows.
+        let tcp_ports = [&ports.tcp[..], ports.flows.as_slice(), &[REFERRAL_PORT]].concat();
         Some(inner.tables.machine_rules(&Machine {
             table: TABLE,
             identity,
@@ -183,7 +186,7 @@ impl PolicyFeature {
             nodes: &model.policies().nodes,
             pods: &pods,
             udp_ports: &ports.udp,
-            tcp_ports: &ports.tcp,
+            tcp_ports: &tcp_ports,
         }))
     }
 }

@@ -204,7 +204,8 @@ mod tests {
         let keeper = start(&fixture, PolicyMode::Enforce, ip);
         assert!(keeper.may_ask(ip, &allowed) && !keeper.may_ask(ip, &hidden));
         assert!(keeper.may_ask(other, &hidden));
-        assert_eq!(policed.get(&DB).unwrap().unwrap().flags, POLICED_EGRESS);
+        let closed = POLICED_EGRESS | clustermesh_ebpf::abi::POLICED_TO_HOST;
+        assert_eq!(policed.get(&DB).unwrap().unwrap().flags, closed);
 
         // After an upgrade the map of pods may be new, while those of policies are not.
         let flags = POLICED_EGRESS | POLICED_DENIES;

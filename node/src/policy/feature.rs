@@ -15,7 +15,7 @@ use clustermesh_process::Drain;
 use clustermesh_rpc::v1::{Hello, PolicyReport, ReportApplied};
 
 use super::host::Scope;
-use super::{PolicyFeature, PolicyMetrics, addresses, conntrack, denials, host, state};
+use super::{PolicyFeature, PolicyMetrics, addresses, conntrack, denials, host, revoked, state};
 use crate::base::config::Config;
 use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
 use crate::contract::inputs::Topic;
@@ -26,6 +26,9 @@ use crate::netlink;
 const SELECTED: &str = "network policies select this machine, and its kernel refuses the eBPF programs that enforce them: it \
      exchanges nothing with pods. Give the agent CAP_SYS_ADMIN, or let the machine's own firewall filter connections and \
      set policy_mode = \"audit\" in the agent's configuration";
+/// Fault of a host policy that would restrict a chained node.
+const BEHIND_PLUGIN: &str = "it restricts this node, whose traffic within the cluster belongs to another CNI plugin. Use that plugin's \
+     host policies, and keep only allow rules with enableDefaultDeny: false";
 /// The object of a condition that concerns all network policies of this node.
 const ALL_POLICIES: &str = "network policies";
 /// A server of 0.3.0 refuses the objects of each name that a connected agent does not report.
@@ -71,17 +74,12 @@ impl PolicyFeature {
             .snapshot()
             .filter(|now| !now.policies().is_empty())
         {
-            let mut rules = now
-                .policies()
-                .cilium
-                .values()
-                .flat_map(|rules| rules.iter());
-            if !config.host_firewall && rules.any(|rule| rule.node_selector.is_some()) {
-                for policy in now.policies().for_node(&config.cluster, &config.node) {
-                    unenforced(
-                        policy.to_string(),
-                        "it selects this node; set host_firewall = true",
-                    );
+            if config.chaining.enabled {
+                for policy in now
+                    .policies()
+                    .restricting_node(&config.cluster, &config.node)
+                {
+                    unenforced(policy.to_string(), BEHIND_PLUGIN);
                 }
             }
             let lacking = super::lack_of_hosts(&self.lock().lacking_hosts);
@@ -112,6 +110,11 @@ impl PolicyFeature {
 impl Lifecycle for PolicyFeature {
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let feature = Self::take_over(setup.node.clone(), PolicyMetrics::register(setup.registry))?;
+        if feature.node.config.host_firewall == Some(false) {
+            tracing::warn!(
+                "host_firewall = false has no effect: the node enforces each host policy that selects it"
+            );
+        }
         if feature.node.config.machine.is_none() {
             feature.list_addresses().await;
         }
@@ -147,6 +150,7 @@ impl Feature for PolicyFeature {
             Topic::Services,
             Topic::Announced,
             Topic::Egress,
+            Topic::Routes,
         ];
         let policy = Arc::clone(&self);
         if node.config.machine.is_some() {
@@ -160,10 +164,7 @@ impl Feature for PolicyFeature {
             ("host-policy", Scope::OwnNode),
             ("host-policy-forward", Scope::OtherNodes),
         ] {
-            let input = node
-                .config
-                .host_firewall
-                .then(|| node.inputs.track(name, topics));
+            let input = node.inputs.track(name, topics);
             let task = host::run(
                 node.clone(),
                 self.findings.clone(),
@@ -177,6 +178,10 @@ impl Feature for PolicyFeature {
         drain.spawn(
             "policy-denials",
             denials::run(Arc::clone(&self), drain.clone()),
+        );
+        drain.spawn(
+            "policy-resets",
+            revoked::run(Arc::clone(&self), drain.clone()),
         );
         drain.spawn("conntrack-gc", conntrack::run(self, drain.clone()));
         Ok(())
@@ -211,7 +216,7 @@ impl Feature for PolicyFeature {
 
     fn hello(&self, hello: &mut Hello) {
         self.report_addresses(hello);
-        hello.host_firewall = self.node.config.host_firewall && !self.is_audit();
+        hello.host_firewall = !self.node.config.chaining.enabled && !self.is_audit();
     }
 
     fn report(&self, report: &mut ReportApplied) {
@@ -221,7 +226,7 @@ impl Feature for PolicyFeature {
             to_node: config.egress_policies_for_node,
             on_trial: self.is_audit(),
             capabilities: CAPABILITIES.map(str::to_owned).into(),
-            host_firewall: config.host_firewall,
+            host_firewall: !config.chaining.enabled,
             denials: self.denials.lock().clone(),
             ..PolicyReport::default()
         });

@@ -1,9 +1,9 @@
 //! Keeps network policies for this node itself (`nodeSelector`) in a nftables table of its own. It stays while no agent runs.
 //!
-//! Such a policy can lock people out of a node. So none is enforced unless the node's own configuration says so.
+//! The same table closes the node to VMs and other clusters.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_conditions::catalogue::features::POLICY_ADDRESSES_LEFT_OUT;
@@ -14,7 +14,6 @@ use clustermesh_node_core::policy::{
 };
 use clustermesh_process::Drain;
 use clustermesh_process::step::{Purpose, Step};
-use futures_util::future::OptionFuture;
 use ipnetwork::IpNetwork;
 
 use crate::base::config::PolicyMode;
@@ -33,6 +32,8 @@ const POD_DEVICES: &str = "cm_*";
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// A change of the rules rewrites the whole table. Those that follow within this time are written together.
 const REST_AFTER_CHANGE: Duration = Duration::from_millis(500);
+/// The task rests this many times as long as a check took. Each check reads all Services, so a burst of changes must share one.
+const REST_FACTOR: u32 = 10;
 /// Pods that the rules name by their labels, at most. The rest stays closed.
 const PODS_MAX: usize = 16_384;
 
@@ -40,7 +41,7 @@ const PODS_MAX: usize = 16_384;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     OwnNode,
-    /// They apply to the pods that this node masquerades, whatever its configuration says.
+    /// They apply to the pods that this node masquerades.
     OtherNodes,
 }
 
@@ -56,7 +57,7 @@ impl Scope {
 /// The result of a compilation.
 #[derive(Default)]
 struct Compiled {
-    /// `None` if no policy is for this node, or it enforces none.
+    /// `None` if the node needs no rules, or enforces none.
     table: Option<Table>,
     /// The records and the own pod CIDRs from which its sets are made.
     basis: Option<(Snapshot, Vec<IpNetwork>)>,
@@ -146,12 +147,12 @@ impl Written {
     }
 }
 
-/// Reconciles the table until the drain. `input` is `None` unless this node enforces host policies.
+/// Reconciles the table until the drain.
 pub async fn run(
     node: Node,
     findings: Findings,
     scope: Scope,
-    mut input: Option<Input>,
+    mut input: Input,
     ports: Ports,
     drain: Drain,
 ) {
@@ -186,10 +187,10 @@ pub async fn run(
                 drop(keeper.keep(Wanted::Unknown).await);
                 continue;
             }
-            Some(()) = OptionFuture::from(input.as_mut().map(Input::changed)), if !keeper.has_fault() => {}
+            () = input.changed(), if !keeper.has_fault() => {}
             () = drain.draining() => return,
         }
-        let pass = input.as_mut().map(Input::begin);
+        let (pass, began) = (input.begin(), Instant::now());
         let has_changed = policies.has_changed().unwrap_or(false);
         policies.mark_unchanged();
         let is_due = has_changed || latest.as_ref().is_none_or(|latest| latest.is_stale(&node));
@@ -197,6 +198,8 @@ pub async fn run(
             latest = compile(&node, scope, &ports, HostMode::LogAndDrop);
             lacks_pods = is_own && !has_remote_pods(&node, &mut latest, &mut awaited);
         }
+        let rest = (began.elapsed() * REST_FACTOR).min(REST_AFTER_CHANGE);
+        let had_rules = written.rules.clone();
         let left_out = latest.as_ref().map_or(0, |latest| latest.left_out);
         let cause = (left_out > 0)
             .then(|| format!("host policies name more than {PODS_MAX} pods by their labels"));
@@ -222,15 +225,16 @@ pub async fn run(
         keeper.note(&outcome);
         findings.note(&KERNEL_WRITE_FAILS, &outcome, failure);
         checks.next_as_every(keeper.next_check().max(CHECK_EVERY));
-        if let Some((input, pass)) = input.as_ref().zip(pass)
-            && outcome.is_ok()
-            && !lacks_pods
-            && (latest.is_some() || !is_own || has_nothing_new(&node))
+        if outcome.is_ok() && !lacks_pods && (latest.is_some() || !is_own || has_nothing_new(&node))
         {
             input.finish(pass);
-            if is_due {
-                tokio::time::sleep(REST_AFTER_CHANGE).await;
-            }
+            let is_rewritten = had_rules.is_some() && had_rules != written.rules;
+            tokio::time::sleep(if is_rewritten {
+                REST_AFTER_CHANGE
+            } else {
+                rest
+            })
+            .await;
         }
     }
 }
@@ -276,9 +280,6 @@ fn has_nothing_new(node: &Node) -> bool {
 fn compile(node: &Node, scope: Scope, ports: &Ports, mode: HostMode) -> Option<Compiled> {
     let is_own = scope == Scope::OwnNode;
     let audits_all = is_own && node.config.policy_mode == PolicyMode::Audit;
-    if is_own && !node.config.host_firewall {
-        return Some(Compiled::default());
-    }
     let snapshot = node.reconciler.snapshot();
     let Some(model) = snapshot.as_ref().filter(is_complete) else {
         // Audit mode must end a lock-out, also one from the servers.
@@ -321,7 +322,10 @@ fn compile_policies(
 ) -> Option<Compiled> {
     let (config, is_own) = (&node.config, scope == Scope::OwnNode);
     let facts = node.signals.facts.borrow().clone()?;
-    let identities = if is_own && !policies.for_node(&config.cluster, &config.node).is_empty() {
+    // A connector is a pod of its cluster, and its ports are those of Services.
+    let has_guests = policies.has_guests(&config.cluster, &config.node) && !model.is_connector();
+    let is_selected = !policies.for_node(&config.cluster, &config.node).is_empty();
+    let identities = if is_own && (is_selected || has_guests) {
         policies.pods_named_for_node(&config.cluster, &config.node)
     } else if !is_own && !policies.firewalled_addresses().is_empty() {
         policies.pods_named_for_other_nodes()
@@ -361,6 +365,7 @@ fn compile_policies(
     if is_own && config.encryption.is_on() {
         passing.add_relays(&server_ports);
     }
+    let translated = crate::nat64::ranges(config);
     let host = Host {
         table: scope.table(),
         cluster: &config.cluster,
@@ -374,6 +379,9 @@ fn compile_policies(
         server_ports: &server_ports,
         dns_port: ports.dns,
         own_traffic: &passing,
+        translated: translated.as_slice().as_flattened(),
+        is_firewall: !config.chaining.enabled && !model.is_connector(),
+        is_guarded: has_guests,
         mode,
     };
     let table = match scope {
@@ -444,6 +452,9 @@ mod tests {
             server_ports: &[2_379],
             dns_port: 53,
             own_traffic: &OwnTraffic::default(),
+            translated: &[],
+            is_firewall: true,
+            is_guarded: false,
             mode: HostMode::Drop,
         })?;
         let sets = HostSets::new(&records, "east", &own_pods, [], None).sets();

@@ -308,7 +308,7 @@ impl PolicyFeature {
             }
         }
         inner.tables.commit(step);
-        Ok(())
+        maps.raise_policy_version()
     }
 
     /// Takes the pods off the fast path to which these entries give their first policy.

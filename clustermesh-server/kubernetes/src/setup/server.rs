@@ -91,7 +91,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "NUMBER", default_value_t = 12)]
     pub snapshots_kept: usize,
     /// Selectors in the rules of policies mean only this cluster, unless they name one
-    #[arg(long)]
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, require_equals = true, num_args = 0..=1, default_missing_value = "true")]
     pub policy_default_local_cluster: bool,
     /// Certificates and tokens of workloads
     #[command(flatten)]
@@ -176,8 +176,8 @@ pub(super) fn complete(args: &ServerArgs, place: Place) -> Result<Table> {
     } = place;
     let mut table = configuration(args, settings(&args.settings)?, listen, is_new)?;
     let cluster = section(&mut table, "cluster")?;
-    if args.policy_default_local_cluster {
-        cluster.insert("policy_default_local_cluster".to_owned(), true.into());
+    if !args.policy_default_local_cluster {
+        cluster.insert("policy_default_local_cluster".to_owned(), false.into());
     }
     // Agents report mistakes in their own settings. The server must start all the same.
     let agents =
@@ -300,7 +300,7 @@ mod tests {
             snapshots: None,
             snapshot_hours: 6,
             snapshots_kept: 12,
-            policy_default_local_cluster: false,
+            policy_default_local_cluster: true,
             svids: SpiffeArgs::default(),
             giving: GivingArgs::default(),
             machines: MachineArgs::default(),

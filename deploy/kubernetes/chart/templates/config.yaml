@@ -77,8 +77,8 @@ data:
     {{- if .Values.node.routing }}
     routing = {{ .Values.node.routing | quote }}
     {{- end }}
-    {{- if .Values.node.egressPoliciesForNode }}
-    egress_policies_for_node = true
+    {{- if not .Values.node.egressPoliciesForNode }}
+    egress_policies_for_node = false
     {{- end }}
     {{- if .Values.cloud.provider }}
     {{- if not .Values.node.routing }}

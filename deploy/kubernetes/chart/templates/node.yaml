@@ -53,8 +53,8 @@ spec:
         {{- if .Values.cloud.provider }}
         clustermesh.io/cloud-addresses: "true"
         {{- end }}
-        {{- if .Values.node.egressPoliciesForNode }}
-        clustermesh.io/egress-policies-for-node: "true"
+        {{- if not .Values.node.egressPoliciesForNode }}
+        clustermesh.io/egress-policies-for-node: "false"
         {{- end }}
         {{- if .Values.runtime.enabled }}
         clustermesh.io/runtime: {{ .Values.runtime | toJson | quote }}

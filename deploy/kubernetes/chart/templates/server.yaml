@@ -98,8 +98,8 @@ spec:
             {{- end }}
             - --replicas={{ .Values.server.replicas }}
             - --enrolment-port={{ .Values.machines.port }}
-            {{- if .Values.clustermesh.policyDefaultLocalCluster }}
-            - --policy-default-local-cluster
+            {{- if not .Values.clustermesh.policyDefaultLocalCluster }}
+            - --policy-default-local-cluster=false
             {{- end }}
             {{- if .Values.spiffe.enabled }}
             - --spiffe

@@ -2,6 +2,7 @@
 //!
 //! Keys and values lie in [`crate::scratch`], to spare the stack.
 
+mod opening;
 mod proxied;
 mod related;
 mod stored;
@@ -58,7 +59,7 @@ struct Key {
 #[repr(C)]
 pub struct Connection {
     key: Key,
-    /// The connection's entry, as it is to be. [`Connection::known`] sets its egress path.
+    /// The connection's entry, as it is to be. [`Connection::known`] sets its egress path, its client and its stamp.
     value: ConnectionValue,
     /// The beginning of a transport header, or of a packet that an ICMP error quotes.
     read: [u32; 11],
@@ -116,6 +117,8 @@ impl Connection {
         }
         self.key.protocol = u32::from(packet.protocol);
         self.key.ports = 0;
+        self.value.set_client(0);
+        self.value.set_judged(0);
         // SAFETY: takes nothing. The verifier turns the call into one load.
         let ticks = unsafe { bpf_jiffies64() };
         if ticks != self.now_ticks {
@@ -292,21 +295,6 @@ impl Connection {
         }
     }
 
-    /// Notes who began a connection of a pod without policies.
-    #[inline(always)]
-    pub fn note_begin(&mut self, is_egress: bool) {
-        let flags = if is_egress { CONNECTION_FROM_POD } else { 0 };
-        // Busy clients reuse their ports. An update would take two locks, and move two entries between the LRU lists.
-        if let Some(value) = BEGUN.get_ptr_mut(self.as_key()) {
-            return self.refresh(value, flags, 0);
-        }
-        self.value.flags = flags;
-        self.value.seen_seconds = self.now_seconds;
-        self.value.set_egress_path(0);
-        // Without memory a first policy has to guess who began the connection.
-        let _ = BEGUN.insert(self.as_key(), &self.value, 0);
-    }
-
     /// Notes that the first fragment of a datagram passed, so that the others do, too.
     #[inline(always)]
     pub fn note_datagram(&mut self, packet: &Packet, is_egress: bool) {
@@ -360,9 +348,10 @@ impl Connection {
             found = CONNECTIONS.get_ptr_mut(self.as_key());
             known.lru = found.unwrap_or(null_mut());
         }
-        if found.is_none() && self.is_tcp() && !is_first {
+        if found.is_none() && self.has_opening() && !is_first {
             found = BEGUN.get_ptr_mut(self.as_key());
         }
+        self.read_opening(found);
         let (flags, path) = self.state(found);
         known.flags = flags;
         self.value.set_egress_path(path);
@@ -435,7 +424,7 @@ impl Connection {
     #[inline(always)]
     fn beginner(&self, is_egress: bool) -> u32 {
         let mut begun = None;
-        if self.is_tcp() {
+        if self.has_opening() {
             begun = BEGUN.get_ptr_mut(self.as_key());
         }
         let (flags, _) = self.state(begun);
@@ -472,6 +461,14 @@ impl Connection {
             }
             if (*value).egress_path() != path {
                 (*value).set_egress_path(path);
+            }
+            let client = self.value.client();
+            if client != 0 && (*value).client() != client {
+                (*value).set_client(client);
+            }
+            let stamp = self.value.judged();
+            if stamp != 0 && (*value).judged() != stamp {
+                (*value).set_judged(stamp);
             }
         }
     }

@@ -148,6 +148,12 @@ impl Packet {
     pub const fn begins(&self) -> bool {
         self.protocol == PROTOCOL_TCP && self.flags_or_type & (TCP_SYN | TCP_ACK) == TCP_SYN
     }
+
+    /// As [`Self::begins`], and true for UDP, whose first datagram looks like any other. SCTP is treated like UDP.
+    #[inline(always)]
+    pub const fn may_begin(&self) -> bool {
+        matches!(self.protocol, PROTOCOL_UDP | PROTOCOL_SCTP) || self.begins()
+    }
 }
 
 /// An IPv4 header as words in memory order.

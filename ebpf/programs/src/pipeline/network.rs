@@ -7,7 +7,7 @@ use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
     CONFIG_BALANCE, CONFIG_CHAINED, CONFIG_DIRECT, CONFIG_POLICY, CONFIG_WORLD, DropReason,
     ENDPOINT_HOST, IDENTITY_HEALTH, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NODE_CLEAR_REFUSED,
-    NODE_DIRECT, NODE_DIRECT_ACCEPTED, NODE_INDEX_LOCAL, NodeConfig, NodeValue,
+    NODE_DIRECT, NODE_DIRECT_ACCEPTED, NODE_INDEX_LOCAL, NODE_MACHINE, NodeConfig, NodeValue,
     TRANSLATED_MARK_BIT, TrafficPath, WireTraffic,
 };
 
@@ -314,6 +314,9 @@ fn direct(
     wire.check(node)?;
     if features::srv6() || node.flags & (NODE_DIRECT | NODE_DIRECT_ACCEPTED) == 0 {
         return Err(DropReason::DirectForgedSource);
+    }
+    if node.flags & NODE_MACHINE != 0 {
+        identity::check(seen, source)?;
     }
     wire.count(packet.length_bytes);
     match endpoint(&packet.destination) {

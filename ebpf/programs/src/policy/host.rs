@@ -2,14 +2,14 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
-    ENDPOINT_HOST, FORWARDED_MARK_BIT, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig,
-    POLICED_HOST, POLICED_TO_HOST, RESERVED_IDENTITY_MAX,
+    ENDPOINT_HOST, FORWARDED_MARK_BIT, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NODE_INDEX_LOCAL,
+    NodeConfig, POLICED_HOST, POLICED_TO_HOST, RESERVED_IDENTITY_MAX, of_peer,
 };
 
 use super::{IS_EGRESS, is_icmp};
 use crate::lb::host_snat::first_of_pods;
 use crate::lookup::{endpoint, ipcache, is_underlay};
-use crate::maps::CONFIG;
+use crate::maps::{CONFIG, NODES};
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words};
 use crate::scratch::{Scratch, Seen};
@@ -108,4 +108,28 @@ pub(super) extern "C" fn is_host_exempt(how: u32, port: u32) -> u32 {
             .destination
             .equals(&router(config, &packet.destination));
     is_for_resolver.into()
+}
+
+/// The identity by which entries name the other side of the packet in [`Scratch`]: [`of_peer`] for a host of another cluster.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(super) extern "C" fn policy_host(other: u32, how: u32) -> u32 {
+    if of_peer(other) == other {
+        return other;
+    }
+    let (Some(Scratch { seen, keys, .. }), Some(config)) = (Scratch::here(), CONFIG.get(0)) else {
+        return other;
+    };
+    let address = if how & IS_EGRESS == 0 {
+        &seen.packet.source
+    } else {
+        &seen.packet.destination
+    };
+    // The ipcache lacks only the further addresses of nodes, which count within one cluster.
+    let entry = keys.ipcache.of(address);
+    let entry = entry.filter(|of| of.node_index != NODE_INDEX_LOCAL);
+    match entry.and_then(|of| NODES.get(of.node_index)) {
+        Some(node) if node.cluster_id != config.cluster_id => of_peer(other),
+        _ => other,
+    }
 }

@@ -7,15 +7,16 @@
 //! cannot tell which. So such a packet needs the permissions of two identities: the one that it claims, and [`Seen::recorded_identity`].
 //! That is the identity of its source address. An address without a record has only the permissions of all pods of its cluster.
 //!
-//! Reserved identities are no workload's, and every node may use them.
+//! Reserved identities are no workload's, and every node may use them. A VM is a workload, so they gain it nothing either. Its probes
+//! still pass, because no policy judges ICMP between hosts.
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
     CONFIG_IDENTITIES_OWN, CONFIG_IDENTITIES_PEERS, CONFIG_IDENTITIES_STRICT, DIRECTION_DENIES,
     DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason, EGRESS_MARK_BIT, ENDPOINT_HOST, IpcacheValue,
-    NODE_IDENTITY_BITS, NodeConfig, OTHER_IS_CLUSTER, POLICED_DENIES, POLICY_PORT_BITS,
-    RESERVED_IDENTITY_MAX, all_of_cluster, proxy_mark,
+    NODE_IDENTITY_BITS, NODE_MACHINE, NodeConfig, OTHER_IS_CLUSTER, POLICED_DENIES,
+    POLICY_PORT_BITS, RESERVED_IDENTITY_MAX, all_of_cluster, proxy_mark,
 };
 
 use super::{machine, policed, policy_allows};
@@ -33,7 +34,8 @@ use crate::verdict::Action;
 /// `TunnelForgedIdentity`, in strict mode.
 #[inline(always)]
 pub fn check(seen: &Seen, source: &IpcacheValue) -> Result<(), DropReason> {
-    if seen.identity != source.identity && identity_check(source.node_index, source.identity) == 0 {
+    let is_plain = seen.identity == source.identity && seen.identity > RESERVED_IDENTITY_MAX;
+    if !is_plain && identity_check(source.node_index, source.identity) == 0 {
         return Err(DropReason::TunnelForgedIdentity);
     }
     Ok(())
@@ -53,18 +55,21 @@ extern "C" fn identity_check(node_index: u32, of_source: u32) -> u32 {
     } else {
         CONFIG_IDENTITIES_PEERS
     };
-    if config.flags & is_checked == 0
-        || seen.identity <= RESERVED_IDENTITY_MAX
-        || runs(node_index, seen.identity)
-    {
+    let is_reserved = seen.identity <= RESERVED_IDENTITY_MAX;
+    // A VM starts no pods, so neither an outage nor a large mesh leaves its record out.
+    let is_trusted =
+        node.flags & NODE_MACHINE == 0 && (is_reserved || config.flags & is_checked == 0);
+    if is_trusted || runs(node_index, seen.identity) {
         return 1;
     }
     seen.recorded_identity = if of_source > RESERVED_IDENTITY_MAX {
         of_source
+    } else if is_reserved {
+        all_of_cluster(u32::from(node.cluster_id) << (config.identity_local_bits & 31))
     } else {
         all_of_cluster(seen.identity)
     };
-    (config.flags & CONFIG_IDENTITIES_STRICT == 0).into()
+    (is_reserved || config.flags & CONFIG_IDENTITIES_STRICT == 0).into()
 }
 
 #[inline(always)]

@@ -1,11 +1,11 @@
-//! Tells the agent of denied calls.
+//! Tells the agent of denied calls, and of the open connections among them.
 
 use clustermesh_ebpf_abi::{
     DENIED_BY_POLICY, DENIED_MTLS_REQUIRED, DENIED_NO_PROXY, DeniedCall, DropReason,
     RESERVED_IDENTITY_MAX,
 };
 
-use crate::maps::DENIALS;
+use crate::maps::{DENIALS, DENIED_OPEN};
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::scratch::{Scratch, receiver_identity};
 
@@ -65,6 +65,25 @@ pub extern "C" fn note_denial(reason: u32) -> u32 {
     // A lookup takes no lock, a write does.
     if DENIALS.get_ptr(call).is_none() {
         let _full = DENIALS.insert(call, &1_u32, 0);
+    }
+    1
+}
+
+/// Notes the connection of the dropped packet in [`Scratch`], if it is open and policies have denied it. The agent then resets it.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn note_denied_connection(reason: u32) -> u32 {
+    let is_policys =
+        reason == DropReason::PolicyDenied as u32 || reason == DropReason::PolicyRevoked as u32;
+    let Some(scratch) = Scratch::here().filter(|all| is_policys && all.is_open != 0) else {
+        return 0;
+    };
+    scratch.is_open = 0;
+    // The proxy's stages may have changed the connection's key.
+    scratch.connection.set_plain();
+    let key = scratch.connection.as_key();
+    if DENIED_OPEN.get_ptr(key).is_none() {
+        let _full = DENIED_OPEN.insert(key, &1_u32, 0);
     }
     1
 }

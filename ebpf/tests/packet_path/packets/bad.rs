@@ -435,6 +435,7 @@ fn bad_packets_are_dropped_and_counted_each_for_its_reason() {
         DropReason::TunnelFromUnknownNode,
         DropReason::PolicyDenied,
         DropReason::PolicyFragment,
+        DropReason::PolicyRevoked,
         DropReason::NoEgressGateway,
         DropReason::NoBackend,
         DropReason::NoProxy,

@@ -3,9 +3,10 @@
 use clustermesh_ebpf_abi::{
     CONFIG_EGRESS, CONFIG_IDENTITIES_OWN, CONFIG_IDENTITIES_PEERS, CONFIG_IDENTITIES_STRICT,
     CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason,
-    EGRESS_MARK_BIT, EGRESS_OTHERS, EGRESS_SERVED, EgressValue, IDENTITY_ANY, IDENTITY_REMOTE_NODE,
-    IDENTITY_WORLD, NODE_IDENTITY_BITS, NodeConfig, NodeIdentityKey, POLICED_DENIES,
-    POLICED_INGRESS, POLICED_PROXIED, POLICY_BASE_BITS, PolicyKey, all_of_cluster, proxy_mark,
+    EGRESS_MARK_BIT, EGRESS_OTHERS, EGRESS_SERVED, EgressValue, IDENTITY_ANY, IDENTITY_INGRESS,
+    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NODE_IDENTITY_BITS, NODE_MACHINE, NODE_PRESENT,
+    NodeConfig, NodeIdentityKey, POLICED_DENIES, POLICED_INGRESS, POLICED_PEER_HOSTS,
+    POLICED_PROXIED, POLICY_BASE_BITS, PolicyKey, all_of_cluster, of_peer, proxy_mark,
 };
 
 use crate::support::bpf::{Datapath, addr};
@@ -170,4 +171,46 @@ fn the_proxy_and_egress_gateways_get_the_recorded_identity() {
         [leaves(RECORDED), leaves(NEW)],
         [Ok(EGRESS_MARK_BIT), FORGED]
     );
+}
+
+#[test]
+fn a_vm_gains_nothing_by_a_reserved_identity_also_while_nodes_are_not_checked() {
+    let datapath = checking(POLICED_INGRESS | POLICED_DENIES);
+    configure(&datapath, 0);
+    let reserved = [IDENTITY_REMOTE_NODE, IDENTITY_INGRESS, IDENTITY_WORLD];
+    for other in reserved.into_iter().chain([ELSEWHERE]) {
+        datapath.allow(&port(DIRECTION_INGRESS, other, TCP, 1));
+    }
+    datapath.allow(&port(DIRECTION_INGRESS, IDENTITY_ANY, TCP, 2));
+    datapath.allow(&port(DIRECTION_INGRESS | DIRECTION_DENIES, REMOTE, TCP, 2));
+    datapath.allow(&port(DIRECTION_INGRESS, REMOTE, TCP, 3));
+    for (flags, expected) in [(0, Ok(0)), (NODE_MACHINE, FORGED)] {
+        datapath.set_node(2, &node("192.168.2.1", 2, NODE_PRESENT | flags));
+        for identity in reserved.into_iter().chain([ELSEWHERE]) {
+            for (source, to) in [(RECORDED, 1), (ROUTER, 1), (RECORDED, 2), (ROUTER, 2)] {
+                assert_eq!(
+                    connects(&datapath, identity, source, to),
+                    expected,
+                    "{identity} {source} {to}"
+                );
+            }
+        }
+        assert_eq!(connects(&datapath, REMOTE, RECORDED, 3), Ok(0));
+    }
+}
+
+#[test]
+fn entries_can_tell_the_hosts_of_a_peer_from_ours() {
+    let datapath = checking(POLICED_INGRESS | POLICED_PEER_HOSTS);
+    for host in [IDENTITY_REMOTE_NODE, IDENTITY_INGRESS] {
+        datapath.allow(&port(DIRECTION_INGRESS, host, TCP, 1));
+        datapath.allow(&port(DIRECTION_INGRESS, of_peer(host), TCP, 2));
+        for (cluster, expected) in [(2, [DENIED, Ok(0)]), (config().cluster_id, [Ok(0), DENIED])] {
+            datapath.set_node(2, &node("192.168.2.1", cluster, NODE_PRESENT));
+            assert_eq!(
+                [1, 2].map(|to| connects(&datapath, host, ROUTER, to)),
+                expected
+            );
+        }
+    }
 }

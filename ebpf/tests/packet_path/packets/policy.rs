@@ -64,8 +64,17 @@ pub fn goes_out(datapath: &Datapath, inner: &[u8]) -> bool {
 
 /// Whether the packet was sent on; if not, a policy dropped it, and that was counted.
 pub fn passes(datapath: &Datapath, program: &str, frame: &[u8]) -> bool {
-    let denied =
-        || datapath.drops(DropReason::PolicyDenied) + datapath.drops(DropReason::PolicyFragment);
+    let reasons = [
+        DropReason::PolicyDenied,
+        DropReason::PolicyFragment,
+        DropReason::PolicyRevoked,
+    ];
+    let denied = || {
+        reasons
+            .map(|reason| datapath.drops(reason))
+            .iter()
+            .sum::<u64>()
+    };
     let before = denied();
     let verdict = datapath.run(program, frame).verdict;
     let was_denied = denied() > before;
@@ -290,7 +299,10 @@ fn a_first_policy_knows_who_began_the_open_connections() {
     datapath.set_policed(POD, POLICED_INGRESS);
     for (own, other) in OWN.into_iter().zip(OTHER) {
         // The pod's own packet may come first, and opens nothing.
-        assert!(goes_out(&datapath, &segment((own, 80), (other, 1000), ACK)));
+        assert!(!goes_out(
+            &datapath,
+            &segment((own, 80), (other, 1000), ACK)
+        ));
         assert!(!comes_in(
             &datapath,
             &segment((other, 1000), (own, 80), ACK)

@@ -70,10 +70,6 @@ async fn nodes_and_vms_find_a_server_that_has_moved_to_another_node() {
     };
     let mut lab = Lab::running(config).await.unwrap();
     let a = lab.cluster_mut(0);
-    let node = a.node_mut(0);
-    node.stop_agent(Signal::SIGTERM).await.unwrap();
-    node.edit_config(|config| format!("host_firewall = true\n{config}"));
-    node.start_agent().await.unwrap();
     a.open_enrolment().await.unwrap();
     a.apply(&workload("web-0", "web")).await.unwrap();
     let join = async |a: &Cluster, place, name| {

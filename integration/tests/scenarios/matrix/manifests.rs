@@ -86,8 +86,13 @@ fn ports(numbers: &[u16], protocol: &str) -> Value {
     json!([{"ports": Value::from_iter(ports)}])
 }
 
+/// A selector for the workloads of all clusters that have these labels.
+fn everywhere(labels: &Value) -> Value {
+    json!({"matchLabels": labels, "matchExpressions": [{"key": "io.cilium.k8s.policy.cluster", "operator": "Exists"}]})
+}
+
 fn friends() -> Value {
-    json!({"fromEndpoints": [{"matchLabels": {"friend": "true"}}]})
+    everywhere(&json!({"friend": "true"}))
 }
 
 fn http_ports(plan: Plan) -> Value {
@@ -110,8 +115,9 @@ fn policy(plan: Plan, end: End) -> Option<Value> {
     } else if end.has(Named) {
         dns[0]["rules"] = json!({"dns": [{"matchPattern": "*"}]});
         json!({"egress": [
-            {"toEndpoints": [{}], "toPorts": dns},
+            {"toEndpoints": [everywhere(&json!({}))], "toPorts": dns},
             {"toEntities": ["cluster-mesh"], "toPorts": web},
+            {"toEntities": ["host"], "toPorts": ports(&[INGRESS_PORT, EDGE_PORT], "TCP")},
             {"toFQDNs": [{"matchName": KNOWN_NAME}], "toPorts": web},
         ]})
     } else if end.has(HttpOut) {
@@ -127,16 +133,19 @@ pub fn policies(plan: Plan, cluster: usize) -> String {
     let own = pods()
         .chain([VM])
         .filter(|of| of.place.cluster() == cluster);
+    let nodes = [Place::Near, Place::Far, Place::Remote].map(node_name);
     let hosts = json!({
-        "nodeSelector": {},
-        "ingress": [friends(), {"toPorts": ports(&[INGRESS_PORT, EDGE_PORT], "TCP")}],
+        "nodeSelector": {"matchExpressions": [
+            {"key": "kubernetes.io/hostname", "operator": "In", "values": nodes},
+        ]},
+        "ingress": [{"fromEndpoints": [friends()]}, {"toPorts": ports(&[INGRESS_PORT, EDGE_PORT], "TCP")}],
         "egress": [{"toPorts": http_ports(plan)}],
     });
     let hosts = object("CiliumClusterwideNetworkPolicy", "hosts", hosts);
     // Guarded servers admit friends by Kubernetes' kind. It cannot name gateways, so Cilium's does that.
     let guarded = json!({
         "podSelector": {"matchLabels": {"role": "guarded"}},
-        "ingress": [{"from": [{"podSelector": {"matchLabels": {"friend": "true"}}}]}],
+        "ingress": [{"from": [{"podSelector": friends()}]}],
     });
     documents(
         own.filter_map(|end| policy(plan, end))

@@ -102,7 +102,6 @@ fn settings(plan: Plan, place: Place) -> String {
             "kube_proxy_replacement = true\n",
         ),
         (is_node && plan.has(Dsr), "load_balancer.mode = \"dsr\"\n"),
-        (is_node && plan.has(HostFirewall), "host_firewall = true\n"),
         (
             place == VM.place && plan.has(NativeRouting),
             "routing = \"direct\"\n",

@@ -339,6 +339,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_pods_of_another_plugin_join_the_mesh_and_leave_it_without_a_broken_connection() {
     let config = LabConfig {
+        selects_all_clusters: true,
         encryption: "mode = \"inter-cluster\"\nstrict = true",
         ..LabConfig::two_by_two().unwrap()
     };

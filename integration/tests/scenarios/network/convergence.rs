@@ -201,7 +201,7 @@ async fn the_wait_covers_node_ports_and_host_policies_and_names_a_feature_that_l
     let mut lab = Lab::build(LabConfig::one_cluster(1).unwrap())
         .await
         .unwrap();
-    let settings = "kube_proxy_replacement = true\nhost_firewall = true\n";
+    let settings = "kube_proxy_replacement = true\n";
     let node = lab.cluster_mut(0).node_mut(0);
     node.edit_config(|text| format!("{settings}{text}"));
     lab.start().await.unwrap();

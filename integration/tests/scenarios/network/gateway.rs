@@ -184,7 +184,12 @@ async fn policies_select_the_gateway(a: &Cluster, to: SocketAddr) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_renews_its_certificate_and_fails_over_without_a_failed_request() {
-    let mut lab = Lab::build(LabConfig::two_by_two().unwrap()).await.unwrap();
+    let mut lab = Lab::build(LabConfig {
+        selects_all_clusters: true,
+        ..LabConfig::two_by_two().unwrap()
+    })
+    .await
+    .unwrap();
     for index in 0..2 {
         let node = lab.cluster_mut(0).node_mut(index);
         node.edit_config(|text| format!("{text}\n[hubble]\nenabled = true\n"));

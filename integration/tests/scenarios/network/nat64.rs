@@ -247,7 +247,12 @@ async fn reaches_ipv4_hosts(lab: &Lab, pod: &Pod) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ipv6_cluster_reaches_ipv4_hosts_and_shares_services_with_an_ipv4_cluster() {
-    let mut lab = Lab::build(LabConfig::two_by_two().unwrap()).await.unwrap();
+    let mut lab = Lab::build(LabConfig {
+        selects_all_clusters: true,
+        ..LabConfig::two_by_two().unwrap()
+    })
+    .await
+    .unwrap();
     lab.cluster_mut(0).leave_out_ranges("_v4");
     lab.cluster_mut(1).leave_out_ranges("_v6");
     start(&mut lab).await;

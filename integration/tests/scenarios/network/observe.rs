@@ -71,7 +71,10 @@ impl Shop {
 
     /// `more` are further settings below `[hubble]`.
     async fn open_with(more: &str) -> Self {
-        let config = LabConfig::two_by_two().unwrap();
+        let config = LabConfig {
+            selects_all_clusters: true,
+            ..LabConfig::two_by_two().unwrap()
+        };
         let mut lab = Lab::build(config).await.unwrap();
         for index in 0..2 {
             let node = lab.cluster_mut(0).node_mut(index);
@@ -130,7 +133,7 @@ impl Shop {
 /// Checks that the page of `clustermesh ui` shows the same mesh, and the drops at `db`.
 async fn look_at_page(shop: &Shop) {
     let cluster = shop.lab.cluster(0);
-    let mut command = cluster.cli(&["ui"]).unwrap();
+    let mut command = cluster.cli(&["ui", "--no-token"]).unwrap();
     let log = shop.lab.folder().join("ui.log");
     let page = Process::start("clustermesh ui", &mut command, &log).unwrap();
     let answer = async |path: &str| -> anyhow::Result<Value> {

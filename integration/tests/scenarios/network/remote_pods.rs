@@ -69,6 +69,7 @@ async fn flows_end_with_their_pod(lab: &Lab, near: &Pod, far: &Pod) {
 
 async fn run(routing_mode: RoutingMode) {
     let mut lab = Lab::build(LabConfig {
+        selects_all_clusters: true,
         routing_mode,
         ..LabConfig::two_by_two().unwrap()
     })

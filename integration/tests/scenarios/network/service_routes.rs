@@ -150,6 +150,7 @@ impl Open {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_between_services_follow_their_routes_under_the_clients_identity() {
     let config = LabConfig {
+        selects_all_clusters: true,
         nodes_per_cluster: 1,
         agents_per_cluster: 1,
         ..LabConfig::two_by_two().unwrap()

@@ -305,6 +305,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sidecars_see_vips_and_their_pods_have_global_services_and_policies() {
     let config = LabConfig {
+        selects_all_clusters: true,
         nodes_per_cluster: 1,
         agents_per_cluster: 1,
         ..LabConfig::two_by_two().unwrap()

@@ -146,8 +146,6 @@ async fn a_default_deny_of_egress_can_include_the_own_node_and_its_api_server() 
     let mut lab = Lab::build(LabConfig::one_cluster(1).unwrap())
         .await
         .unwrap();
-    let node = lab.cluster_mut(0).node_mut(0);
-    node.edit_config(|text| format!("egress_policies_for_node = true\n{text}"));
     lab.start().await.unwrap();
     let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
     let own = node.underlay_addresses().0;

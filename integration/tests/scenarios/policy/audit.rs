@@ -373,7 +373,7 @@ async fn a_node_takes_and_sends_what_policies_for_it_allow_and_never_loses_its_s
         .await
         .unwrap();
     let node = lab.cluster_mut(0).node_mut(0);
-    node.edit_config(|text| format!("host_firewall = true\n{text}\n[labels]\nrole = \"edge\"\n"));
+    node.edit_config(|text| format!("{text}\n[labels]\nrole = \"edge\"\n"));
     lab.start().await.unwrap();
     let pods = [
         pod(&lab, 1, "web").await,

@@ -115,10 +115,11 @@ struct Shop {
 
 impl Shop {
     async fn open() -> Self {
-        let lab = Lab::running(LabConfig::two_by_two().unwrap())
-            .await
-            .unwrap();
-        Self::in_lab(lab, &PODS).await
+        let config = LabConfig {
+            selects_all_clusters: true,
+            ..LabConfig::two_by_two().unwrap()
+        };
+        Self::in_lab(Lab::running(config).await.unwrap(), &PODS).await
     }
 
     async fn in_lab(lab: Lab, places: &[(&'static str, usize, usize)]) -> Self {
@@ -411,7 +412,7 @@ async fn a_policy_for_the_whole_cluster_decides_first_and_policies_may_be_for_th
         format!("policies_for_node = true\n{text}\n[labels]\nrole = \"edge\"\n")
     });
     lab.start().await.unwrap();
-    let mut shop = Shop::in_lab(lab, &[("db-a", 0, 0), ("web-a", 0, 0), ("other-a", 0, 0)]).await;
+    let shop = Shop::in_lab(lab, &[("db-a", 0, 0), ("web-a", 0, 0), ("other-a", 0, 0)]).await;
     let cluster = shop.lab.cluster(0);
     let check = async |when: &str, expected: [bool; 4]| {
         println!("checking the policies: {when}");
@@ -453,20 +454,9 @@ async fn a_policy_for_the_whole_cluster_decides_first_and_policies_may_be_for_th
         assert_eq!(answer["verdict"], verdict, "{answer}");
     }
 
-    // A policy for the node itself is named, and in force once the node's configuration says so.
-    shop.enforce(HOST_POLICY).await;
-    until("the agent names the policy", || async {
-        let log = std::fs::read_to_string(shop.lab.cluster(0).node(0).agent()?.log())?;
-        let is_named = log.contains("CiliumClusterwideNetworkPolicy host");
-        Ok(is_named.then_some(()))
-    })
-    .await
-    .unwrap();
+    // A policy for the node itself needs no setting.
     assert!(answers_server(&shop.lab).await);
-    let node = shop.lab.cluster_mut(0).node_mut(0);
-    node.stop_agent(Signal::SIGTERM).await.unwrap();
-    node.edit_config(|text| format!("host_firewall = true\n{text}"));
-    node.start_agent().await.unwrap();
+    shop.enforce(HOST_POLICY).await;
     until("the node is closed", || async {
         Ok((!answers_server(&shop.lab).await).then_some(()))
     })
@@ -543,7 +533,7 @@ async fn ranges_and_names_count_and_changes_reach_open_connections_without_a_gap
         shop.converge().await;
     };
 
-    // Connections that are older than the first policy. Those that it does not allow stand still while it is in force.
+    // Connections that are older than the first policy. Those that it does not allow are reset.
     let mut allowed = Vec::new();
     for _ in 0..2 {
         allowed.push(shop.open_connection("web-far", "db-a").await);
@@ -574,7 +564,8 @@ async fn ranges_and_names_count_and_changes_reach_open_connections_without_a_gap
         held_ms,
     )
     .unwrap();
-    assert!(finish(forbidden).await > held_ms);
+    let report = forbidden.finish().await.unwrap();
+    assert!(report["error"].to_string().contains("reset"), "{report}");
 
     // All pods of this cluster except one are admitted, on the port with that name.
     let [v4, v6] = shop.ranges("other-far");

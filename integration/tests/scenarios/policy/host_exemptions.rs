@@ -52,7 +52,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
     for index in 0..2 {
         let node = lab.cluster_mut(0).node_mut(index);
         node.set_encryption("mode = \"inter-cluster\"");
-        node.edit_config(|text| format!("host_firewall = true\nhubble.enabled = true\n{text}"));
+        node.edit_config(|text| format!("hubble.enabled = true\n{text}"));
     }
     lab.start().await?;
     let cluster = lab.cluster(0);

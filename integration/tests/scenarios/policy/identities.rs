@@ -180,14 +180,21 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_identities_are_dropped_and_honest_pods_lose_nothing() {
-    Lab::within(LabConfig::two_by_two().unwrap(), scenario)
-        .await
-        .unwrap();
+    Lab::within(
+        LabConfig {
+            selects_all_clusters: true,
+            ..LabConfig::two_by_two().unwrap()
+        },
+        scenario,
+    )
+    .await
+    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_identities_are_dropped_with_wireguard_and_direct_routing() {
     let config = LabConfig {
+        selects_all_clusters: true,
         routing_mode: RoutingMode::Direct,
         encryption: "mode = \"all\"\nstrict = true",
         ..LabConfig::two_by_two().unwrap()

@@ -23,12 +23,10 @@ const ADDRESSES: &str = "address add 172.30.1.201/24 dev eth0\naddress add 172.3
 async fn start(config: LabConfig, encryption: Option<&str>) -> (Lab, Process) {
     let mut lab = Lab::build(config).await.unwrap();
     for index in 0..2 {
-        let settings = "host_firewall = true\negress_policies_for_node = true";
         let node = lab.cluster_mut(0).node_mut(index);
         if let Some(settings) = encryption {
             node.set_encryption(settings);
         }
-        node.edit_config(|text| format!("{settings}\n{text}"));
     }
     let netns = lab.cluster(0).node(1).netns();
     ip_batch(Some(netns), ADDRESSES).await.unwrap();
@@ -176,7 +174,7 @@ async fn a_host_policy_shows_its_drops_in_audit_mode_and_spares_node_ports_unles
         .await
         .unwrap();
     for index in 0..2 {
-        let settings = "host_firewall = true\nkube_proxy_replacement = true";
+        let settings = "kube_proxy_replacement = true";
         lab.cluster_mut(0)
             .node_mut(index)
             .edit_config(|text| format!("{settings}\n{text}"));

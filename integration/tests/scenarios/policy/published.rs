@@ -113,9 +113,12 @@ async fn the_entity_ingress_admits_gateways_and_no_other_program_of_their_nodes(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rule_for_any_request_needs_no_proxy_and_a_setting_confines_it_to_the_own_cluster() {
-    let mut lab = Lab::running(LabConfig::two_by_two().unwrap())
-        .await
-        .unwrap();
+    let mut lab = Lab::running(LabConfig {
+        selects_all_clusters: true,
+        ..LabConfig::two_by_two().unwrap()
+    })
+    .await
+    .unwrap();
     let drops = Drops::of(&lab);
     let (api, _server) = add_api(lab.cluster(0), 0).await.unwrap();
     let mut clients = Vec::new();
@@ -140,8 +143,9 @@ async fn a_rule_for_any_request_needs_no_proxy_and_a_setting_confines_it_to_the_
 
     let local = |text: String| {
         text.replace(
-            "[cluster]\n",
-            "[cluster]\npolicy_default_local_cluster = true\n",
+            "policy_default_local_cluster = false
+",
+            "",
         )
     };
     lab.cluster(0).edit_server_config(local).unwrap();

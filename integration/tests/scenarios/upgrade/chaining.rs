@@ -64,6 +64,7 @@ async fn adopted_pods_keep_their_connections_service_and_policy() -> Result<()> 
     let earlier = tempfile::tempdir()?;
     older::lab_programs(earlier.path()).await?;
     let config = LabConfig {
+        selects_all_clusters: true,
         encryption: "mode = \"inter-cluster\"\nstrict = true",
         binaries: earlier.path().to_owned(),
         ..LabConfig::two_by_two()?

@@ -279,11 +279,13 @@ async fn configurations_that_the_documents_showed_are_taken() {
         run(command.current_dir(folder)).await.unwrap();
     }
     let mut keys = reference(&read_to_string(top().join("docs/reference/server.md")).unwrap());
-    // The check before an upgrade names these two changed defaults.
+    // The check before an upgrade names these three changed defaults.
     assert!(keys.contains("`enrolment.return_seconds` = none"));
     keys.insert("`enrolment.return_seconds` = `604800`".to_owned());
     assert!(keys.remove("`only_listed_peers` = `true`"));
     keys.insert("`only_listed_peers` = `false`".to_owned());
+    assert!(keys.remove("`cluster.policy_default_local_cluster` = `true`"));
+    keys.insert("`cluster.policy_default_local_cluster` = `false`".to_owned());
     for version in older::RELEASES {
         let files = std::fs::read_dir(older::recorded(version).join("configurations"));
         let files: Vec<_> = files.unwrap().map(Result::unwrap).collect();

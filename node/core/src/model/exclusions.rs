@@ -7,7 +7,7 @@ use super::Model;
 use super::sources::OWN;
 
 impl Model {
-    /// False for a feature that a setting or a network policy turns on.
+    /// False for a feature that a setting or a policy of pods turns on.
     #[must_use]
     pub fn uses(&self, part: Part) -> bool {
         match part {
@@ -23,6 +23,10 @@ impl Model {
                 }
                 _ => false,
             }),
+            Part::HostFirewall => {
+                let (cluster, node) = (&self.settings.cluster, &self.settings.node);
+                !self.policies().restricting_node(cluster, node).is_empty()
+            }
             Part::Overlap => !self.nodes.mapped.is_empty(),
             Part::ServiceRoutes => self.routing_records().any(|record| match &**record {
                 StoredManifest::ProxyRoute(route) => {

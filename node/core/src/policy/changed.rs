@@ -73,6 +73,77 @@ impl PolicyRecords {
         found.map(|(name, _)| PolicyRef::of_cilium(name)).collect()
     }
 
+    /// The policies with an allow rule that has matched other clusters in 0.3.0, without naming one.
+    #[must_use]
+    pub fn with_unconfined_permissions(&self) -> Vec<PolicyRef> {
+        let was_wide = self.local_cluster.is_none();
+        let is_wide = |selector: Option<&LabelSelector>| {
+            was_wide && !selector.is_some_and(|of| of.has_key(CLUSTER_LABEL))
+        };
+        let is_wide_peer =
+            |peer: &PolicyPeer| peer.ip_block.is_none() && is_wide(peer.pod_selector.as_ref());
+        let of_kubernetes = self.policies.iter().filter(|(_, spec)| {
+            let directions = DIRECTIONS.into_iter().filter(|of| spec.is_for(*of));
+            let rules = directions.flat_map(|direction| spec.rules(direction));
+            rules.flat_map(|(_, peers)| peers).any(is_wide_peer)
+        });
+        let of_cilium = self.cilium.iter().filter(|(_, rules)| {
+            let sides = rules.iter().flat_map(CiliumRule::sides);
+            sides.filter(|side| !side.is_deny).any(|side| {
+                let has = |entity| side.entities.is_some_and(|all| all.contains(&entity));
+                let mut selectors = [side.endpoints, side.nodes].into_iter().flatten().flatten();
+                (has(CiliumEntity::Cluster) && !has(CiliumEntity::ClusterMesh))
+                    || selectors.any(|of| is_wide(Some(of)))
+            })
+        });
+        let in_tiers = self.tiers.iter().filter(|(_, spec)| {
+            let rules = DIRECTIONS.into_iter().flat_map(|of| spec.rules(of));
+            let permissions = rules.filter(|rule| rule.action != ClusterPolicyAction::Deny);
+            permissions.flat_map(|rule| rule.peers).any(|peer| {
+                peer.means_all_nodes()
+                    || peer.as_pods().is_some_and(|of| is_wide_peer(&of))
+                    || peer.nodes.as_ref().is_some_and(|of| is_wide(Some(of)))
+            })
+        });
+        of_kubernetes
+            .map(|(name, _)| PolicyRef::of_kubernetes(name))
+            .chain(of_cilium.map(|(name, _)| PolicyRef::of_cilium(name)))
+            .chain(in_tiers.map(|(name, _)| PolicyRef::in_tier(name)))
+            .collect()
+    }
+
+    /// The policies that deny the egress of pods by default.
+    #[must_use]
+    pub fn closing_egress(&self) -> Vec<PolicyRef> {
+        let of_kubernetes = self
+            .policies
+            .iter()
+            .filter(|(_, spec)| spec.is_for(PolicyType::Egress));
+        let closes = |rule: &CiliumRule| {
+            rule.node_selector.is_none() && rule.is_default_deny(PolicyType::Egress)
+        };
+        let of_cilium = self
+            .cilium
+            .iter()
+            .filter(|(_, rules)| rules.iter().any(closes));
+        of_kubernetes
+            .map(|(name, _)| PolicyRef::of_kubernetes(name))
+            .chain(of_cilium.map(|(name, _)| PolicyRef::of_cilium(name)))
+            .collect()
+    }
+
+    /// The host policies that deny anything.
+    #[must_use]
+    pub fn restricting_hosts(&self) -> Vec<PolicyRef> {
+        let restricts =
+            |rule: &CiliumRule| rule.node_selector.is_some() && super::host::restricts(rule);
+        let found = self
+            .cilium
+            .iter()
+            .filter(|(_, rules)| rules.iter().any(restricts));
+        found.map(|(name, _)| PolicyRef::of_cilium(name)).collect()
+    }
+
     /// The policies with a denial that `policy_default_local_cluster` confined to this cluster in 0.3.0.
     #[must_use]
     pub fn with_confined_denials(&self) -> Vec<PolicyRef> {

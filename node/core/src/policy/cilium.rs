@@ -11,7 +11,7 @@ use clustermesh_api::manifest::{
 use clustermesh_api::records::{CLUSTER_LABEL, NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
 use clustermesh_ebpf_abi::{
     DNS_PORT, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE,
-    IDENTITY_WORLD,
+    IDENTITY_WORLD, of_peer,
 };
 use ipnetwork::IpNetwork;
 
@@ -122,7 +122,18 @@ impl Peers<'_> {
             ),
         ];
         let meant = all.into_iter().filter(|(_, is_meant)| *is_meant);
-        meant.map(|(identity, _)| identity).collect()
+        let mut meant = Vec::from_iter(meant.map(|(identity, _)| identity));
+        let is_everywhere = self.has(CiliumEntity::ClusterMesh) || self.local.is_none();
+        for (identity, entity) in [
+            (IDENTITY_REMOTE_NODE, CiliumEntity::RemoteNode),
+            (IDENTITY_HEALTH, CiliumEntity::Health),
+            (IDENTITY_INGRESS, CiliumEntity::Ingress),
+        ] {
+            if meant.contains(&identity) && (is_everywhere || self.has(entity)) {
+                meant.push(of_peer(identity));
+            }
+        }
+        meant
     }
 }
 
@@ -204,7 +215,9 @@ impl PolicyRecords {
                 if nodes.contains(&&LabelSelector::default()) && peers.local.is_none() {
                     let is_egress = side.direction == PolicyType::Egress;
                     let own = (self.is_enforced_for_node || is_egress).then_some(IDENTITY_HOST);
-                    named.others.push(IDENTITY_REMOTE_NODE);
+                    named
+                        .others
+                        .extend([IDENTITY_REMOTE_NODE, of_peer(IDENTITY_REMOTE_NODE)]);
                     named.others.extend(own);
                 } else {
                     named.nodes = self.addresses_of_nodes(&nodes, side.is_deny);

@@ -7,7 +7,9 @@ use clustermesh_api::manifest::{
     CiliumName, ClusterNetworkPolicySpec, ClusterPolicyAction, ClusterPolicyPeer,
     ClusterPolicyRule, ClusterPolicyTier, LabelSelector, PolicyPeer, PolicyType,
 };
-use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD};
+use clustermesh_ebpf_abi::{
+    IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, of_peer,
+};
 use ipnetwork::IpNetwork;
 
 use super::compile::{Rule, Subjects, is_port_of};
@@ -62,6 +64,9 @@ impl PolicyRecords {
                     compiled
                         .others
                         .extend([IDENTITY_HOST, IDENTITY_REMOTE_NODE]);
+                    if self.confinement(is_deny).is_none() {
+                        compiled.others.push(of_peer(IDENTITY_REMOTE_NODE));
+                    }
                 }
                 compiled.blocks = ranges_of(&rule);
                 compiled.nodes = self.addresses_of_nodes(&labels_of_nodes(&rule), is_deny);
@@ -135,13 +140,17 @@ impl PolicyRecords {
             return true;
         }
         let is_outside = attempt.other == IDENTITY_WORLD;
+        let is_reached = self
+            .confinement(rule.action == ClusterPolicyAction::Deny)
+            .is_none()
+            || !asked.address.is_some_and(|ip| self.nodes.is_of_peer(ip));
         // Without an address, any labels of nodes count.
         let means_some = asked.address.is_none() && !labels_of_nodes(rule).is_empty();
         let is_node = matches!(
             attempt.other,
             IDENTITY_HOST | IDENTITY_HEALTH | IDENTITY_REMOTE_NODE
         ) && (means_some
-            || rule.peers.iter().any(ClusterPolicyPeer::means_all_nodes));
+            || (is_reached && rule.peers.iter().any(ClusterPolicyPeer::means_all_nodes)));
         let is_in_range = match asked.address {
             Some(address) => {
                 let ranges = self.ranges_in_tiers(rule);

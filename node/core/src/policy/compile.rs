@@ -27,8 +27,8 @@ use clustermesh_api::manifest::{IpBlock, NetworkPolicySpec, PolicyProtocol, Poli
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, BLOCKS_MAX, BlockKey, BlockValue, DIRECTION_DENIES, DIRECTION_OUTSIDE,
     IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICED_DNS, POLICED_MTLS,
-    POLICED_OBSERVED, POLICED_PROXIED, POLICED_TO_HOST, POLICY_ENTRIES_MAX, PolicedValue,
-    PolicyKey, PolicyValue, V4_MAPPED_BITS,
+    POLICED_OBSERVED, POLICED_PEER_HOSTS, POLICED_PROXIED, POLICED_TO_HOST, POLICY_ENTRIES_MAX,
+    PolicedValue, PolicyKey, PolicyValue, V4_MAPPED_BITS,
 };
 use clustermesh_proxy_core::policy::Grant;
 use ipnetwork::IpNetwork;
@@ -324,6 +324,10 @@ impl PolicyRecords {
             let used = numbers.remove(identity).unwrap_or_default();
             let http = self.http_rules(&mut of_http, subjects, subject, &selecting);
             let proxied = http.iter().map(|rule| &rule.connections);
+            let mut all = ranked.iter().map(|of| of.rule).chain(proxied.clone());
+            if all.any(Rule::spares_peer_hosts) {
+                flags |= POLICED_PEER_HOSTS;
+            }
             if in_tiers.is_empty() {
                 let named: Vec<&Rule> = rules.iter().copied().chain(proxied).collect();
                 share.add_blocks(&named, held, &used, &self.names, budgets);

@@ -19,7 +19,7 @@ use clustermesh_proxy_core::route::GatewayPolicy;
 
 use super::verdict::Passage;
 use super::{Attempt, PolicyRecords, PolicyTables, Room, Subject, policed_bit};
-use crate::kernel::tables::address;
+use crate::kernel::tables::{address, ip};
 use crate::nat64::{ALIAS_NETWORK, Translation};
 use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::shared::SharedMap;
@@ -97,7 +97,8 @@ impl PolicyRecords {
     ) -> Owners {
         let remote = ipcache.iter().map(|(key, value)| {
             let bits = key.prefix_len_bits.saturating_sub(IPCACHE_PREFIX_BASE_BITS);
-            ((bits, key.address), value.identity)
+            let identity = self.nodes.in_entries(value.identity, ip(&key.address));
+            ((bits, key.address), identity)
         });
         let node = self.nodes.local();
         let node = node.flat_map(|of| of.own_addresses().map(|of| (of.ip, of.identity)));

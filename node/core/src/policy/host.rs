@@ -1,6 +1,7 @@
 //! Policies for nodes themselves (`nodeSelector`), as an nftables table. They judge what comes to the host and what it sends. The
 //! kernel's programs see only the mesh's part of that.
 
+mod guests;
 mod masqueraded;
 mod sets;
 mod snat_clients;
@@ -24,7 +25,7 @@ use ipnetwork::IpNetwork;
 use super::names::API_SERVER_NAME;
 use super::{DIRECTIONS, PolicyName, PolicyNode, PolicyRecords, PolicyRef, reaches};
 pub use sets::HostSets;
-use sets::{HEALTH, MESH, NODES, OWN};
+use sets::{HEALTH, MESH, NODES, OWN, PEERS};
 
 /// A node, and everything that passes whatever policies say.
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +54,12 @@ pub struct Host<'a> {
     pub dns_port: u16,
     /// It passes unless a deny rule names it.
     pub own_traffic: &'a OwnTraffic,
+    /// The ranges of NAT64, if it translates.
+    pub translated: &'a [IpNetwork],
+    /// Whether policies can judge all its traffic. Behind another CNI plugin, they only admit VMs and other clusters.
+    pub is_firewall: bool,
+    /// Whether it is closed to VMs and other clusters.
+    pub is_guarded: bool,
     /// The effect of a denial.
     pub mode: HostMode,
 }
@@ -68,6 +75,10 @@ pub struct OwnTraffic {
     pub needs_health: bool,
     /// The ports at which the host is a backend of NodePorts or external addresses.
     pub served: Vec<(Protocol, Vec<u16>)>,
+    /// The IP protocols and ports of its gateways, and those at which it is a backend of Services that other clusters can call.
+    pub shared_ports: BTreeSet<(u8, u16)>,
+    /// Those at which it is a backend of the cluster's other Services.
+    pub local_ports: BTreeSet<(u8, u16)>,
 }
 
 impl OwnTraffic {
@@ -169,7 +180,7 @@ impl HostMode {
 /// ICMP types of echo requests.
 const PINGS: [(Ip, u8); 2] = [(Ip::V4, 8), (Ip::V6, 128)];
 /// TCP port at which nodes try whether one lives that answers no echo requests.
-const KNOCK_PORT: u16 = 9;
+pub(super) const KNOCK_PORT: u16 = 9;
 /// Types of ICMPv6 messages without which IPv6 does not work: MLD (130 to 132, 143) and neighbour discovery (133 to 136).
 pub(super) const NEIGHBOURS: [u8; 8] = [130, 131, 132, 133, 134, 135, 136, 143];
 /// Link-local multicast groups: IGMP, and programs that share an address (VRRP).
@@ -179,13 +190,14 @@ const OWN_NETWORK: [(IpAddr, u8); 2] = [
 ];
 
 impl PolicyRecords {
-    /// Returns the table for a node, without its [`HostSets`]; `None` if no policy is for it.
+    /// Returns the table for a node, without its [`HostSets`]; `None` if no policy is for it, and it is not guarded.
     #[must_use]
     pub fn host_rules(&self, host: &Host<'_>) -> Option<Table> {
         let rules = self.rules_for_node(host.cluster, host.node);
-        let mut chains = Vec::new();
+        let mut chains = self.chains_for_guests(host, &rules);
+        let is_firewall = host.is_firewall && rules.iter().any(|rule| restricts(rule));
         for direction in DIRECTIONS {
-            if !rules.iter().any(|rule| rule.is_for(direction)) {
+            if !is_firewall || !rules.iter().any(|rule| rule.is_for(direction)) {
                 continue;
             }
             let (name, hook, always, own) = match direction {
@@ -216,6 +228,7 @@ impl PolicyRecords {
                 }
             }
             chain = chain.with(always.into_iter().map(Rule::accept));
+            chain = chain.with(without_translated(host, direction));
             if direction == PolicyType::Ingress
                 && let Some((jumps, target)) = self.chain_for_peers(host, &rules)
             {
@@ -302,6 +315,16 @@ impl PolicyRecords {
         names.into_iter().map(PolicyRef::of_cilium).collect()
     }
 
+    /// Returns those of them that deny anything.
+    #[must_use]
+    pub fn restricting_node(&self, cluster: &str, name: &str) -> Vec<PolicyRef> {
+        let restricting = self
+            .selecting_node(cluster, name)
+            .filter(|(_, rule)| restricts(rule));
+        let names: BTreeSet<_> = restricting.map(|of| of.0).collect();
+        names.into_iter().map(PolicyRef::of_cilium).collect()
+    }
+
     /// Whether a node denies ingress by default, and no rule opens that port to any external address.
     #[must_use]
     pub fn closes_port(
@@ -360,7 +383,13 @@ impl PolicyRecords {
                 match entity {
                     CiliumEntity::World => others.push(external(Rule::new(), ip)),
                     CiliumEntity::RemoteNode => others.push(nodes_but(&no_nodes)),
-                    CiliumEntity::Cluster => others.extend([nodes_but(&foreign), among(OWN)]),
+                    CiliumEntity::Cluster => {
+                        let nodes = match self.confinement(side.is_deny) {
+                            Some(_) => nodes_but(&foreign).not_in_set(end, ip, PEERS),
+                            None => nodes_but(&foreign),
+                        };
+                        others.extend([nodes, among(OWN)]);
+                    }
                     CiliumEntity::ClusterMesh => others.extend(MESH.map(among)),
                     // The node may always send to it.
                     CiliumEntity::KubeApiserver if side.direction == PolicyType::Ingress => {
@@ -445,6 +474,30 @@ impl PolicyRecords {
         }
         all
     }
+}
+
+/// Whether a rule denies anything, by default or by name.
+pub(super) fn restricts(rule: &CiliumRule) -> bool {
+    DIRECTIONS.into_iter().any(|of| rule.is_default_deny(of))
+        || rule.sides().iter().any(|side| side.is_deny)
+}
+
+/// Closes a direction to pods behind NAT64, which rules would take for the world. Nodes still probe each other.
+fn without_translated(host: &Host<'_>, direction: PolicyType) -> Vec<Rule> {
+    let end = match direction {
+        PolicyType::Ingress => Source,
+        PolicyType::Egress => Destination,
+    };
+    let mut rules = Vec::new();
+    for range in host.translated {
+        let translated = || Rule::new().address(end, *range);
+        let of_family = PINGS
+            .into_iter()
+            .filter(|(ip, _)| *ip == Ip::of(range.ip()));
+        rules.extend(of_family.map(|(ip, ping)| translated().icmp(ip, &[ping]).accept()));
+        rules.extend(host.mode.deny(translated().ct_state(ct::NEW), Rule::drop));
+    }
+    rules
 }
 
 /// The denials of one direction, its permissions, and its default. `others` gives the matches for the peers of a rule.

@@ -147,13 +147,17 @@ impl PolicyRecords {
                 !ports.is_empty()
             }
         };
+        let in_entries = &Attempt {
+            other: self.nodes.in_entries(attempt.other, address),
+            ..*attempt
+        };
         let (mut allowing, mut denying) = (Vec::new(), Vec::new());
         for policy in &selecting {
             let tables = all.alone(policy, subject).compiled_for(attempt.own).tables;
-            if is_meant(tables.ports_named(attempt, address, DIRECTION_DENIES)) {
+            if is_meant(tables.ports_named(in_entries, address, DIRECTION_DENIES)) {
                 denying.push(policy.clone());
             }
-            let named = |kind| is_meant(tables.ports_named(attempt, address, kind));
+            let named = |kind| is_meant(tables.ports_named(in_entries, address, kind));
             if named(0) || named(DIRECTION_PROXIED) {
                 allowing.push(policy.clone());
             }
@@ -180,7 +184,7 @@ impl PolicyRecords {
             selecting.push(policy);
         }
         let compiled = all.compiled_for(attempt.own);
-        let open = compiled.tables.open_ports(attempt, address);
+        let open = compiled.tables.open_ports(in_entries, address);
         if selecting.is_empty() && open != [ALL_PORTS] {
             selecting.extend(all.tiers.keys().map(PolicyRef::in_tier));
         }
@@ -190,7 +194,7 @@ impl PolicyRecords {
             denying,
             naming,
             open,
-            l7_rules: compiled.l7_rules(attempt, address, has_port),
+            l7_rules: compiled.l7_rules(in_entries, address, has_port),
             is_too_large: !compiled.too_large.is_empty(),
         })
     }

@@ -4,7 +4,9 @@
 //! network, masqueraded as their node. Nothing tells which pod has sent them, so they get only what the policies allow everybody.
 //! Other VMs also come by the network, and their source address identifies them.
 //!
-//! Senders that the mesh does not know pass, as at the VM's underlay address. Dropping them would lock out its administrators.
+//! At the addresses in the record, a node's packet is the node's own, and is judged as that.
+//!
+//! Senders that the mesh does not know pass. Dropping them would lock out its administrators.
 //!
 //! The rules run after routing, because some kernels lack `fib`, which could tell the VM's addresses before. Connections with DNAT
 //! have chains of their own, which judge the original destination. So the published ports of containers count as they do in the mesh.
@@ -17,7 +19,8 @@ use std::net::IpAddr;
 use clustermesh_api::manifest::{PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
     DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_MTLS, DIRECTION_OUTSIDE, IDENTITY_ANY,
-    POLICED_INGRESS, POLICED_MTLS, POLICED_MTLS_STRICT,
+    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, POLICED_INGRESS, POLICED_MTLS, POLICED_MTLS_STRICT,
+    of_peer,
 };
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
@@ -25,7 +28,7 @@ use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table, TableId, ct, priority, 
 use ipnetwork::IpNetwork;
 
 use super::compile::{PortPrefix, PortSet};
-use super::host::{NEIGHBOURS, answers};
+use super::host::{KNOCK_PORT, NEIGHBOURS, answers};
 use super::nodes::PolicyNodes;
 use super::{Attempt, PolicyTables};
 use crate::addresses::multicast;
@@ -49,6 +52,9 @@ pub struct Machine<'a> {
     pub tcp_ports: &'a [u16],
 }
 
+/// The addresses of hosts, by the ports that are open to them.
+type Senders = BTreeMap<Vec<PortPrefix>, Vec<IpAddr>>;
+
 impl PolicyTables {
     /// Returns the table of a VM; `None` if no policy restricts its ingress, and it does not use mTLS.
     #[must_use]
@@ -58,29 +64,56 @@ impl PolicyTables {
             return None;
         }
         let (mut known, mut unidentified) = (Vec::new(), machine.pods.to_vec());
-        let mut of_machines: BTreeMap<Vec<PortPrefix>, Vec<IpAddr>> = BTreeMap::new();
+        let open_to = |other, ip| {
+            let attempt = Attempt {
+                direction: PolicyType::Ingress,
+                own: machine.identity,
+                other,
+                protocol: 0,
+                port: 0,
+            };
+            let named = |kind| self.ports_named(&attempt, ip, kind);
+            let closed = named(DIRECTION_DENIES).union(&named(DIRECTION_MTLS));
+            open_ports(flags, named(0), &closed)
+        };
+        let (mut of_machines, mut of_nodes) = (Senders::new(), Senders::new());
+        let (mut hosts, mut further) = (Vec::new(), BTreeMap::<IpAddr, PortSet>::new());
         for node in machine.nodes.iter() {
             if node.is_local() {
                 known.extend(node.own_addresses().map(|of| of.ip));
                 continue;
             }
             // A second claim of an address must not lift the restriction.
-            unidentified.extend(node.all_addresses().map(IpNetwork::from));
-            if let Some(other) = node.workload() {
-                let attempt = Attempt {
-                    direction: PolicyType::Ingress,
-                    own: machine.identity,
-                    other,
-                    protocol: 0,
-                    port: 0,
+            unidentified.extend(
+                node.all_addresses()
+                    .chain(node.beside_mesh())
+                    .map(IpNetwork::from),
+            );
+            let as_node = match node.is_guest() {
+                true => of_peer(IDENTITY_REMOTE_NODE),
+                false => IDENTITY_REMOTE_NODE,
+            };
+            hosts.extend(node.beside_mesh());
+            for ip in node.underlay() {
+                let (other, senders) = match node.workload() {
+                    Some(identity) => (identity, &mut of_machines),
+                    None => (as_node, &mut of_nodes),
                 };
-                for ip in node.underlay() {
-                    let named = |kind| self.ports_named(&attempt, ip, kind);
-                    let closed = named(DIRECTION_DENIES).union(&named(DIRECTION_MTLS));
-                    let open = open_ports(flags, named(0), &closed);
-                    of_machines.entry(open.prefixes()).or_default().push(ip);
-                }
+                let open = open_to(other, ip).prefixes();
+                senders.entry(open).or_default().push(ip);
             }
+            for ip in node.reported() {
+                // The node's word may be false, or a host outside the mesh may have the same address. Rules for either admit it.
+                let open = open_to(as_node, ip).union(&open_to(IDENTITY_WORLD, ip));
+                let held = further.get(&ip).map(|held| held.union(&open));
+                further.insert(ip, held.unwrap_or(open));
+            }
+        }
+        for ip in of_nodes.values().flatten() {
+            further.remove(ip);
+        }
+        for (ip, open) in further {
+            of_nodes.entry(open.prefixes()).or_default().push(ip);
         }
         let open_to_all = self.open_to_all(machine.identity, flags);
         let to_translated = || [Rule::new().ct_status(ct::DNAT).goto("translated")];
@@ -93,25 +126,51 @@ impl PolicyTables {
                 let input = Chain::filter("received", Hook::Input, priority::MANGLE);
                 (input.with(to_translated()), "")
             };
-            let mut first =
-                first.with(exempt(machine, is_translated).into_iter().map(Rule::accept));
-            for (number, (open, senders)) in of_machines.iter().enumerate() {
-                let name = format!("{prefix}machines_{number}");
-                let from = |ip| Rule::new().address_in(Source, ip, senders.iter().copied());
-                first = first.with(Ip::BOTH.map(|ip| from(ip).goto(&name)));
-                chains.push(only(&name, &PortSet::of(open), is_translated));
-            }
-            // Pods reach a known address through the mesh, so a node's packet to it is the node's own.
+            let mut by_senders = |kind: &str, groups: &Senders| {
+                let mut jumps = Vec::new();
+                for (number, (open, senders)) in groups.iter().enumerate() {
+                    let name = format!("{prefix}{kind}_{number}");
+                    let from = |ip| Rule::new().address_in(Source, ip, senders.iter().copied());
+                    jumps.extend(Ip::BOTH.map(|ip| from(ip).goto(&name)));
+                    chains.push(only(&name, &PortSet::of(open), is_translated));
+                }
+                jumps
+            };
+            let (from_machines, from_nodes) = (
+                by_senders("machines", &of_machines),
+                by_senders("nodes", &of_nodes),
+            );
+            let [name, at_known, of_hosts] =
+                ["unidentified", "known", "hosts"].map(|name| format!("{prefix}{name}"));
             let to_known = known.iter().map(|own| match is_translated {
                 true => Rule::new().original_destination(*own),
                 false => Rule::new().address(Destination, *own),
             });
-            let name = format!("{prefix}unidentified");
             let from = |ip| Rule::new().address_in(Source, ip, unidentified.iter().copied());
             let first = first
-                .with(to_known.map(Rule::accept))
+                .with(exempt(machine, is_translated).into_iter().map(Rule::accept))
+                .with(from_machines)
+                .with(to_known.map(|of| of.goto(&at_known)))
                 .with(Ip::BOTH.map(|ip| from(ip).goto(&name)));
-            chains.extend([only(&name, &open_to_all, is_translated), first]);
+            // The eBPF programs have judged the pods that come to a known address.
+            let from = |ip| Rule::new().address_in(Source, ip, hosts.iter().copied());
+            let at_known =
+                Chain::regular(&at_known).with(Ip::BOTH.map(|ip| from(ip).goto(&of_hosts)));
+            let of_hosts = Chain::regular(&of_hosts)
+                .with(
+                    probes()
+                        .into_iter()
+                        .filter(|_| !is_translated)
+                        .map(Rule::accept),
+                )
+                .with(from_nodes)
+                .with([Rule::new().goto(&name)]);
+            chains.extend([
+                only(&name, &open_to_all, is_translated),
+                of_hosts,
+                at_known,
+                first,
+            ]);
         }
         Some(Table {
             id: machine.table,
@@ -170,6 +229,14 @@ fn exempt(machine: &Machine<'_>, is_translated: bool) -> Vec<Rule> {
     ]);
     all.extend(multicast().map(|groups| rule().address(Destination, groups)));
     all
+}
+
+/// Matches for the probes by which nodes learn whether the VM lives, and its path MTU.
+fn probes() -> [Rule; 2] {
+    [
+        Rule::new().ip_protocols([1, 58]),
+        Rule::new().ports(&[Tcp], Destination, &[KNOCK_PORT]),
+    ]
 }
 
 /// A chain that drops all but these ports.

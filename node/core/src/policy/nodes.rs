@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use clustermesh_api::manifest::{LabelSelector, cilium_label_key};
 use clustermesh_api::records::{CLUSTER_LABEL, HOST_NAME_LABEL};
-use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD};
+use clustermesh_ebpf_abi::{
+    IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, of_peer,
+};
 use ipnetwork::IpNetwork;
 
 use super::{PolicyRecords, reaches};
@@ -36,6 +38,8 @@ pub struct PolicyNode {
     is_local: bool,
     /// Its further addresses, if it enforces host policies.
     firewalled: Box<[IpAddr]>,
+    /// See [`NodeRecord::claimed_addresses`].
+    claimed: Box<[IpAddr]>,
     is_of_peer: bool,
     pod_ranges: Arc<[IpNetwork]>,
 }
@@ -56,8 +60,12 @@ struct Index {
     peer_pods: Prefixes,
     /// Addresses outside the pod CIDRs.
     hosts: Prefixes,
+    /// All addresses of the hosts of peers.
+    peer_hosts: Prefixes,
     /// Addresses that a host names although somebody else has them.
     disputed: Prefixes,
+    /// Number of VMs and hosts of peers.
+    guests: usize,
 }
 
 impl Index {
@@ -74,6 +82,14 @@ impl Index {
             .filter(|of| matches!(of.role, Role::Underlay | Role::Other));
         self.hosts
             .count(outside.map(|of| IpNetwork::from(of.ip)), is_added);
+        if node.is_guest() {
+            self.guests = self
+                .guests
+                .saturating_add_signed(if is_added { 1 } else { -1 });
+        }
+        let of_peer = node.own_addresses().filter(|_| node.is_of_peer);
+        self.peer_hosts
+            .count(of_peer.map(|of| IpNetwork::from(of.ip)), is_added);
         let disputed = node.addresses.iter().filter(|of| !of.is_its_own);
         self.disputed
             .count(disputed.map(|of| IpNetwork::from(of.ip)), is_added);
@@ -134,6 +150,24 @@ impl PolicyNodes {
     /// The addresses of all hosts outside their pod CIDRs.
     pub(super) const fn network_addresses(&self) -> &Prefixes {
         &self.index.hosts
+    }
+
+    pub(super) const fn has_guests(&self) -> bool {
+        self.index.guests > 0
+    }
+
+    /// Whether a host of a peer has the address.
+    pub(super) fn is_of_peer(&self, address: IpAddr) -> bool {
+        self.index.peer_hosts.has_within(&address.into())
+    }
+
+    /// The identity by which entries name the other side of a connection. Flows and the ipcache do not tell a peer's host from ours.
+    #[must_use]
+    pub fn in_entries(&self, identity: u32, address: IpAddr) -> u32 {
+        if of_peer(identity) != identity && self.is_of_peer(address) {
+            return of_peer(identity);
+        }
+        identity
     }
 
     pub(super) fn has_special_of(&self, other: &Self) -> bool {
@@ -291,6 +325,7 @@ impl PolicyNode {
         let pod_ranges = record.pod_cidrs.iter().chain(&record.pod_networks);
         Self {
             firewalled: firewalled.collect(),
+            claimed: record.claimed_addresses.as_slice().into(),
             cluster: cluster.into(),
             name: name.into(),
             is_machine: record.machine_key.is_some(),
@@ -345,6 +380,15 @@ impl PolicyNode {
         self.is_local
     }
 
+    /// Whether it is a VM, or a host of a peer.
+    pub(super) const fn is_guest(&self) -> bool {
+        self.is_machine || self.is_of_peer
+    }
+
+    pub(super) fn pod_ranges(&self) -> &[IpNetwork] {
+        &self.pod_ranges
+    }
+
     pub(super) fn firewalled(&self) -> &[IpAddr] {
         &self.firewalled
     }
@@ -356,6 +400,21 @@ impl PolicyNode {
     /// All its addresses, also those that somebody else claims.
     pub(super) fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.addresses.iter().map(|of| of.ip)
+    }
+
+    /// Those of them from which it sends beside the mesh, and those that it only claims.
+    pub(super) fn beside_mesh(&self) -> impl Iterator<Item = IpAddr> {
+        let outside = self
+            .addresses
+            .iter()
+            .filter(|of| matches!(of.role, Role::Underlay | Role::Other));
+        outside.map(|of| of.ip).chain(self.claimed.iter().copied())
+    }
+
+    /// Its further addresses that nobody else has, and those that it only claims.
+    pub(super) fn reported(&self) -> impl Iterator<Item = IpAddr> {
+        let further = self.own_addresses().filter(|of| of.role == Role::Other);
+        further.map(|of| of.ip).chain(self.claimed.iter().copied())
     }
 
     /// All its addresses that nobody else has.

@@ -106,7 +106,10 @@ impl<'a> Preview<'a> {
         talk: &ObservedConnection,
     ) -> Option<Denial> {
         self.sides(talk).find_map(|(attempt, address)| {
-            let passes = compiled.tables.passes(&attempt, address);
+            let other = records.nodes.in_entries(attempt.other, address);
+            let passes = compiled
+                .tables
+                .passes(&Attempt { other, ..attempt }, address);
             (!passes).then(|| records.explain(&attempt))
         })
     }

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, BlockKey, BlockValue, DIRECTION_DENIES, DIRECTION_DNS, OTHER_IS_BLOCK,
     POLICED_BLOCKS, POLICED_DENIES, POLICED_DNS, POLICED_DNS_OTHER_PORTS, POLICED_MTLS,
-    POLICED_PROXIED, PolicedValue, PolicyKey, PolicyValue,
+    POLICED_PEER_HOSTS, POLICED_PROXIED, PolicedValue, PolicyKey, PolicyValue,
 };
 
 use crate::kernel::plan::Entries::{self, Delete, Upsert};
@@ -222,7 +222,8 @@ const fn between(before: u32, after: u32) -> u32 {
         | POLICED_DENIES
         | POLICED_DNS
         | POLICED_DNS_OTHER_PORTS
-        | POLICED_MTLS;
+        | POLICED_MTLS
+        | POLICED_PEER_HOSTS;
     match before & after & !KINDS {
         0 => 0,
         directions => directions | ((before | after) & KINDS),

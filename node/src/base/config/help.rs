@@ -37,8 +37,7 @@ Settings that may stand above [server], with their defaults:
   kube_proxy_replacement = false # NodePorts, externalIPs, hostPorts; see docs/guides/kube-proxy.md
   policy_mode = "enforce"      # "enforce", or "audit": network policies drop nothing, and flows show what they would drop
   policies_for_node = false    # true: the node itself, with the kubelet's probes, and its pods reach each other only as policies allow
-  egress_policies_for_node = false    # true: a default deny of egress includes the pod's own node, as in Cilium; probes still pass
-  host_firewall = false        # true: enforce host policies, those with a nodeSelector, on this node
+  egress_policies_for_node = true     # a default deny of egress includes the pod's own node, as in Cilium; probes still pass
   node_networks = []           # up to 16 networks in which other nodes' further addresses are remote-node; none: this node's networks
   probe_interval_ms = 1000     # interval of health checks of this node's backends
   map_scale = 1                # 1 to 16: multiplies the capacity of the eBPF maps of nodes, addresses and backends

@@ -168,10 +168,6 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
     if plan.given("server.nodeSelector").is_none() {
         plan.choose("server.replicas", replicas, reason);
     }
-    let reason = "a policy's selectors mean this cluster's pods, unless they name another cluster";
-    plan.choose("clustermesh.policyDefaultLocalCluster", true, reason);
-    let reason = "a default deny of egress includes the pod's own node";
-    plan.choose("node.egressPoliciesForNode", true, reason);
     if plan.given("image").is_none() {
         let stamp = Stamp::own();
         let verb = stamp.image_repository.map_or("have", |_| "be able to pull");

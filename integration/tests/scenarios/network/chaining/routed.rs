@@ -352,6 +352,7 @@ async fn run_with(rows: [[&'static str; 4]; 2]) {
         range,
     });
     let config = LabConfig {
+        selects_all_clusters: true,
         encryption: "mode = \"inter-cluster\"\nstrict = true",
         agents_per_cluster: 0,
         ..LabConfig::two_by_two().unwrap()

@@ -327,6 +327,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pods_with_addresses_of_a_vpc_join_the_mesh_and_its_other_hosts_keep_working() {
     let config = LabConfig {
+        selects_all_clusters: true,
         encryption: "mode = \"inter-cluster\"\nstrict = true",
         agents_per_cluster: 0,
         ..LabConfig::two_by_two().unwrap()

@@ -16,6 +16,7 @@ async fn http_rules_hold_between_clusters_that_route_encrypted_over_ipv6() {
         routing_mode: RoutingMode::Direct,
         encryption: "mode = \"all\"\nstrict = true",
         underlay_v6: true,
+        selects_all_clusters: true,
         ..LabConfig::two_by_two().unwrap()
     };
     let lab = Lab::running(config).await.unwrap();

@@ -22,6 +22,10 @@ impl Model {
     #[must_use]
     pub fn own_traffic(&self, pod_devices: &str, has_health_port: bool) -> OwnTraffic {
         let mut traffic = self.traffic_of_services(pod_devices, has_health_port);
+        let is_shared = |of: &ServiceDeclaration| of.global || of.import.is_some();
+        traffic.shared_ports = self.backend_ports(is_shared);
+        traffic.shared_ports.extend(self.gateway_ports());
+        traffic.local_ports = self.backend_ports(|of| !is_shared(of));
         let OwnTraffic { coming, going, .. } = &mut traffic;
         going.extend([
             Rule::new().mark(MARK_MASK, &[PROBE_MARK]),
@@ -129,14 +133,32 @@ impl Model {
 
     /// Protocols and ports at which this host is a backend of such Services with NodePorts or external addresses.
     fn served_ports(&self, which: impl Fn(&ServiceDeclaration) -> bool) -> BTreeSet<(u8, u16)> {
+        self.backend_ports(|of| {
+            !(of.node_ports.is_empty() && of.external_addresses.is_empty()) && which(of)
+        })
+    }
+
+    /// Protocols and ports that the gateways on this node bind.
+    fn gateway_ports(&self) -> impl Iterator<Item = (u8, u16)> {
+        let gateways = self.routing_records().filter_map(|record| match &**record {
+            StoredManifest::ProxyGateway(gateway) => Some(&gateway.spec),
+            _ => None,
+        });
+        let own = gateways.filter(|spec| spec.nodes.iter().any(|of| **of == *self.settings.node));
+        own.flat_map(|spec| &spec.listeners).map(|listener| {
+            let protocol = match listener.protocol {
+                ListenerProtocol::Udp => Udp,
+                _ => Tcp,
+            };
+            (protocol as u8, listener.bound_port())
+        })
+    }
+
+    /// Protocols and ports at which this host is a backend of such Services.
+    fn backend_ports(&self, which: impl Fn(&ServiceDeclaration) -> bool) -> BTreeSet<(u8, u16)> {
         let own = self.nodes.get(OWN, &self.settings.node);
         let mut served = BTreeSet::new();
-        for (service, declared) in self.services.declarations() {
-            if (declared.node_ports.is_empty() && declared.external_addresses.is_empty())
-                || !which(declared)
-            {
-                continue;
-            }
+        for (service, _) in self.services.declarations().filter(|(_, of)| which(of)) {
             let origins = service.origins.iter().filter(|of| of.source == OWN);
             for group in origins.flat_map(|of| of.groups.iter()) {
                 if group

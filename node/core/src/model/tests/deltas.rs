@@ -100,7 +100,7 @@ proptest! {
             let health = Some(model.health_addresses_since(Some(&*before)));
             let [gone, come] = host_sets.follow(model.policies(), &[], model.mesh_prefixes_since(&before).unwrap(), health).unwrap();
             assert!(gone.iter().chain(&come).all(|set| set.encoded_elements().len() <= 12));
-            assert_eq!(sets.len(), 12);
+            assert_eq!(sets.len(), 16);
             for (set, whole) in sets.iter_mut().zip(whole(&model).sets()) {
                 set.amend(&gone, &come);
                 assert!(BTreeSet::from_iter(set.encoded_elements()) == whole.encoded_elements().collect());

@@ -28,6 +28,9 @@ fn accepts(model: &Model, packets: Rule) -> [bool; 2] {
     records.nodes = model.policy_nodes().into();
     records.cilium.insert(in_shop("hosts"), [rule].into());
     let table = records.host_rules(&Host {
+        translated: &[],
+        is_firewall: true,
+        is_guarded: false,
         table: TableId::inet("host"),
         cluster: "east",
         node: "e1",

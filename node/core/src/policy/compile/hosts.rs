@@ -15,8 +15,8 @@ use std::net::IpAddr;
 
 use clustermesh_api::manifest::{ClusterPolicyAction, PolicyType};
 use clustermesh_ebpf_abi::{
-    BlockKey, BlockValue, IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE,
-    IDENTITY_WORLD, RESERVED_IDENTITY_MAX, all_of_cluster,
+    BlockKey, BlockValue, IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS,
+    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, RESERVED_IDENTITY_MAX, all_of_cluster, of_peer,
 };
 use ipnetwork::IpNetwork;
 
@@ -30,6 +30,9 @@ pub const HOST_ADDRESSES_PER_IDENTITY_MAX: usize = RANGES_PER_IDENTITY_MAX / 2;
 
 /// The further addresses of all nodes may take this part of a node's ranges.
 pub(super) const FURTHER_ADDRESSES_PART: usize = 4;
+
+/// The identities that the hosts of all clusters share.
+pub(super) const HOSTS: [u32; 3] = [IDENTITY_REMOTE_NODE, IDENTITY_HEALTH, IDENTITY_INGRESS];
 
 /// The key under which the kernel's ranges have the identity of a node's further address.
 #[must_use]
@@ -45,6 +48,12 @@ fn hosts<'a>(addresses: impl Iterator<Item = &'a HostAddress>) -> Hosts {
 }
 
 impl Rule {
+    /// Whether it names hosts of this cluster, and not those of peers.
+    pub(super) fn spares_peer_hosts(&self) -> bool {
+        let is_spared = |host| self.others.contains(&host) && !self.others.contains(&of_peer(host));
+        HOSTS.into_iter().any(is_spared)
+    }
+
     fn has_in_ranges(&self, ip: IpAddr) -> bool {
         !self.is_for_outside && self.ranges_with(ip).next().is_some()
     }
@@ -155,7 +164,8 @@ impl PolicyRecords {
         }
         if is_deny && is_egress && rule.others.contains(&IDENTITY_REMOTE_NODE) {
             // The host's servers listen at its health address, too.
-            rule.others.push(IDENTITY_HEALTH);
+            rule.others
+                .extend([IDENTITY_HEALTH, of_peer(IDENTITY_HEALTH)]);
         }
         let denies = |other| is_deny && is_egress && rule.others.contains(&other);
         if denies(IDENTITY_WORLD) || denies(IDENTITY_REMOTE_NODE) {

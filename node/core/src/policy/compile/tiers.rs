@@ -13,11 +13,11 @@ use clustermesh_api::manifest::{
     ClusterNetworkPolicySpec, ClusterPolicyAction, ClusterPolicyTier, PolicyType,
 };
 use clustermesh_ebpf_abi::{
-    DIRECTION_DENIES, DIRECTION_OUTSIDE, IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST,
-    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, OTHER_IS_BLOCK, OTHER_IS_CLUSTER, RESERVED_IDENTITY_MAX,
-    all_of_cluster,
+    DIRECTION_DENIES, DIRECTION_OUTSIDE, IDENTITY_ANY, IDENTITY_HOST, IDENTITY_WORLD,
+    OTHER_IS_BLOCK, OTHER_IS_CLUSTER, RESERVED_IDENTITY_MAX, all_of_cluster, of_peer,
 };
 
+use super::hosts::HOSTS;
 use super::ports::PortSet;
 use super::{PortPrefix, Rule, Share, block_key};
 use crate::policy::{IDENTITY_ORPHAN, PolicyName, Subject, direction_number};
@@ -409,7 +409,9 @@ pub(super) fn clusters(identities: impl Iterator<Item = u32>) -> BTreeSet<u32> {
     let clusters = identities.filter(|other| is_pod(*other));
     let clusters = clusters.map(all_of_cluster);
     clusters
-        .chain([IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_HEALTH])
+        .chain([IDENTITY_HOST])
+        .chain(HOSTS)
+        .chain(HOSTS.map(of_peer))
         .collect()
 }
 

@@ -30,7 +30,7 @@ impl PolicyRecords {
             let selecting = selecting.filter(|(_, of)| node.is_subject_to(of.0));
             let (places, rules): (Vec<usize>, Vec<&CiliumRule>) =
                 selecting.map(|(place, of)| (place, of.1)).unzip();
-            if !rules.is_empty() {
+            if rules.iter().any(|rule| super::restricts(rule)) {
                 let (_, addresses) = groups.entry(places).or_insert((rules, Vec::new()));
                 addresses.extend(node.firewalled());
             }

@@ -23,6 +23,10 @@ const HOSTS: &str = "hosts";
 pub(super) const MESH: [&str; 2] = [PODS, HOSTS];
 /// The nodes of peers.
 pub(super) const PEERS: &str = "peers";
+/// The addresses of VMs, and of all hosts of peers.
+pub(super) const GUESTS: &str = "guests";
+/// The pod ranges of those hosts.
+pub(super) const GUEST_PODS: &str = "guest_pods";
 /// The health addresses of other nodes. Only [`OwnTraffic::needs_health`](super::OwnTraffic::needs_health) needs it.
 pub(super) const HEALTH: &str = "health";
 
@@ -36,9 +40,11 @@ pub struct HostSets {
     nodes: Addresses,
     hosts: Addresses,
     peers: Addresses,
+    guests: Addresses,
     health: Option<Addresses>,
     own: Intervals,
     pods: Intervals,
+    guest_pods: Intervals,
     cluster: Box<str>,
     local_pods: Vec<IpNetwork>,
     known: PolicyNodes,
@@ -118,6 +124,14 @@ impl HostSets {
                     self.peers.count(address, is_added);
                 }
             }
+            if node.is_guest() {
+                for address in node.own_addresses() {
+                    self.guests.count(address.ip, is_added);
+                }
+                for range in node.pod_ranges() {
+                    self.guest_pods.count(*range, is_added);
+                }
+            }
         }
     }
 
@@ -150,12 +164,18 @@ impl HostSets {
             (NODES, &self.nodes),
             (HOSTS, &self.hosts),
             (PEERS, &self.peers),
+            (GUESTS, &self.guests),
         ]
         .into_iter()
         .chain(self.health.as_ref().map(|of| (HEALTH, of)))
     }
 
     fn ranges(&self) -> impl Iterator<Item = (&'static str, &Intervals)> {
-        [(OWN, &self.own), (PODS, &self.pods)].into_iter()
+        [
+            (OWN, &self.own),
+            (PODS, &self.pods),
+            (GUEST_PODS, &self.guest_pods),
+        ]
+        .into_iter()
     }
 }

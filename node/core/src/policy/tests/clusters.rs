@@ -53,8 +53,8 @@ fn rules_for_all_pods_take_an_entry_for_each_cluster() {
         ),
     ];
     let of_cilium = [
-        // Other nodes, their health addresses and the gateways belong to the cluster.
-        (r#""fromEntities":["cluster"]"#, 4, [true, false]),
+        // Other nodes, their health addresses and the gateways belong to the cluster. Unconfined, those of peers do too.
+        (r#""fromEntities":["cluster"]"#, 7, [true, false]),
         (
             r#""fromEndpoints":[{"matchExpressions":[{"key":"k8s:io.kubernetes.pod.namespace","operator":"Exists"}]}]"#,
             2,

@@ -228,7 +228,17 @@ fn a_vm_restricts_a_node_whose_addresses_somebody_else_claims() {
         })
     };
     assert_ne!(table(host(2, true)), table(host(3, true)));
-    assert_eq!(table(host(2, false)), table(host(2, true)));
+    // It no longer counts as a node, but as one of the senders that nobody can identify.
+    let disputed = format!("{:?}", table(host(2, false)));
+    let addresses = ["192.0.2.2", "198.51.100.12"].map(ip);
+    let from = clustermesh_nftables::Rule::new().address_in(
+        clustermesh_nftables::End::Source,
+        clustermesh_nftables::Ip::V4,
+        addresses,
+    );
+    assert!(
+        disputed.contains(&format!("{:?}", from.goto("hosts"))) && !disputed.contains("nodes_0")
+    );
 }
 
 #[test]
@@ -335,6 +345,9 @@ fn a_host_policy_admits_a_vm_by_its_labels_and_not_as_a_node() {
             server_ports: &[],
             dns_port: 53,
             own_traffic: &Default::default(),
+            translated: &[],
+            is_firewall: true,
+            is_guarded: false,
             mode: crate::policy::HostMode::Drop,
         });
         let table = format!("{table:?}");

@@ -202,6 +202,7 @@ async fn join(lab: &mut Lab, sides: &[Side; 2]) -> Result<()> {
 async fn run_behind_nat(sides: [Side; 2]) -> Result<()> {
     let config = LabConfig {
         same_pod_range: true,
+        selects_all_clusters: true,
         ..behind_nat::config(2)?
     };
     Lab::within(config, async |lab: &mut Lab| join(lab, &sides).await).await
