@@ -6,7 +6,7 @@ use clustermesh_api::keys::{
     CLUSTER_CONFIG_PREFIX, COPIED_ADDRESSES_PREFIX, SECRETS_PREFIX, STORED_SERVICES_PREFIX,
     WORKLOADS_PREFIX,
 };
-use clustermesh_api::manifest::ManifestKind;
+use clustermesh_api::manifest::{CiliumPolicyManifest, ManifestKind};
 use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
 use clustermesh_core::{EventKind, StoredEvent, Version};
 use serde::Deserialize;
@@ -16,6 +16,13 @@ use super::redaction;
 
 /// Prefix of the copies of other clusters' service records.
 const COPIED_SERVICES_PREFIX: &str = "cilium/cache/services/v1/";
+
+/// The kinds that select workloads of their own namespace, if they have one.
+const POLICIES: [ManifestKind; 3] = [
+    ManifestKind::NetworkPolicy,
+    ManifestKind::CiliumPolicy,
+    ManifestKind::TracingPolicy,
+];
 
 /// The agents that need a record. Listings have this order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +42,8 @@ pub(super) enum Audience {
     Secret(&'static str),
     /// Agents that may serve routes. The filters of a route can hold credentials.
     Routes,
+    /// All agents, but VMs only if they have a workload in this namespace.
+    Namespace(Box<str>),
 }
 
 #[derive(Deserialize)]
@@ -79,6 +88,19 @@ impl Audience {
             Some(Self::Secret(prefix))
         } else if key.starts_with(ManifestKind::ProxyRoute.prefix().as_bytes()) {
             Some(Self::Routes)
+        } else if let Some(policy) = POLICIES.iter().find_map(|kind| below(key, kind.prefix())) {
+            let (namespace, _) = policy.split_once('/')?;
+            if key.starts_with(ManifestKind::CiliumPolicy.prefix().as_bytes()) {
+                // The other end of such a rule must know that it needs mTLS.
+                let policy: CiliumPolicyManifest = serde_json::from_slice(value).ok()?;
+                if policy
+                    .rules()
+                    .any(|(_, rule)| rule.authenticated().is_some())
+                {
+                    return None;
+                }
+            }
+            Some(Self::Namespace(namespace.into()))
         } else if key.starts_with(STORED_SERVICES_PREFIX.as_bytes()) {
             redaction::audience(value)
         } else if below(key, COPIED_ADDRESSES_PREFIX).is_some() {

@@ -29,6 +29,8 @@ pub(super) enum NeedsListing {
     Outgrown,
     #[error("the labels of this machine have changed, so it may have to run other checks")]
     Relabelled,
+    #[error("this machine has a workload in a further namespace, and needs its policies")]
+    NewNamespace,
     #[error("the history is compacted up to revision {}", .0.compact_revision)]
     Compacted(Compacted),
 }
@@ -116,20 +118,22 @@ impl NodeView {
         }
     }
 
-    /// Prepares the redaction for a VM. Returns false if the VM may lack checks that it must run now.
+    /// Prepares the redaction for a VM. Returns false if the VM may lack policies, or checks that it must run now.
     pub(super) fn find_workloads(&mut self, catalog: &Catalog) -> bool {
         if !self.grants.is_machine {
             return true;
         }
-        let (mut redaction, mut is_newer) = (Redaction::default(), false);
+        let mut redaction = Redaction::default();
         let own = Audience::Node(self.node.clone().unwrap_or_default());
+        let mut is_newer = false;
         for version in catalog.of(&own).flat_map(|page| &page.records) {
-            is_newer |= redaction.follow(version.key(), Some(version.value_bytes()))
-                && version.mod_revision() > self.revision;
+            // An update may have changed its labels, or moved it to this machine.
+            is_newer |= version.mod_revision() > self.revision;
+            redaction.follow(version.key(), Some(version.value_bytes()));
         }
         self.redaction = Some(redaction);
         self.has_check_paths = catalog.has_check_paths();
-        !(is_newer && self.has_check_paths)
+        !is_newer
     }
 
     /// The identities whose addresses the stream has; `None` = all.
@@ -150,6 +154,10 @@ impl NodeView {
             (Audience::WithoutSlices(cluster), _) => !self.sliced.contains(cluster),
             (Audience::Secret(prefix), _) => self.grants.has_secret(prefix.as_bytes()),
             (Audience::Routes, _) => self.grants.has_routes,
+            // The gateways that a VM serves may be in any namespace.
+            (Audience::Namespace(name), _) => {
+                self.grants.has_routes || self.redaction.as_ref().is_none_or(|of| of.is_in(name))
+            }
         }
     }
 
@@ -202,6 +210,9 @@ impl NodeView {
                         batch.changes.push_own(redaction.apply(version));
                     }
                     (Some(redaction), Audience::Node(_)) => {
+                        if redaction.is_new_namespace(version.key()) {
+                            return Err(NeedsListing::NewNamespace);
+                        }
                         if redaction.follow(version.key(), Some(version.value_bytes()))
                             && self.has_check_paths
                         {

@@ -39,6 +39,18 @@ impl Redaction {
         self.0.insert(name.into(), labels.clone()) != Some(labels)
     }
 
+    /// Whether the machine has a workload in the namespace.
+    pub(super) fn is_in(&self, namespace: &str) -> bool {
+        let mut names = self.0.keys();
+        names.any(|name| name.split('/').next() == Some(namespace))
+    }
+
+    /// Whether this key is that of a workload in a namespace in which the machine has none yet.
+    pub(super) fn is_new_namespace(&self, key: &[u8]) -> bool {
+        let namespace = below(key, WORKLOADS_PREFIX).and_then(|name| name.split('/').next());
+        namespace.is_some_and(|of| !self.is_in(of))
+    }
+
     /// The record of a Service as this machine gets it.
     pub(super) fn apply(&self, version: &Version) -> KeyValue {
         let mut kv = version.to_key_value();

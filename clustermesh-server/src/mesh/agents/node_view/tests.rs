@@ -126,6 +126,56 @@ fn a_vm_gets_no_annotations_of_other_tools_and_only_the_checks_that_it_runs() {
     assert!(!vm.find_workloads(&catalog));
 }
 
+#[test]
+fn a_vm_gets_no_policies_of_other_namespaces_and_lists_again_in_a_new_one() {
+    let workload = |namespace: &str| {
+        let object = serde_json::json!({"apiVersion": "clustermesh.io/v1", "kind": "Workload",
+            "metadata": {"namespace": namespace, "name": "cart-0"}, "spec": {"node": "n1"}});
+        let workload = clustermesh_api::manifest::StoredWorkload {
+            object: serde_json::from_value(object).unwrap(),
+            status: Default::default(),
+        };
+        String::from_utf8(workload.encode().to_vec()).unwrap()
+    };
+    let (mut store, mut catalog) = (Store::new(), Catalog::default());
+    let own = store.put(CART, &workload("shop"));
+    catalog.set(&Audience::of(own.kv()), own.key(), Some(own.kv()));
+    let [mut vm, mut node] = [(); 2].map(|()| view(RemotePods::UpTo(0), store.state().revision()));
+    vm.grants.is_machine = true;
+    assert!(vm.find_workloads(&catalog) && node.find_workloads(&catalog));
+
+    let cilium = |rule: &str| {
+        format!(
+            r#"{{"apiVersion":"cilium.io/v2","kind":"CiliumNetworkPolicy","metadata":{{"name":"p"}},
+                "spec":{{"endpointSelector":{{}},"ingress":[{{"fromEndpoints":[{{}}]{rule}}}]}}}}"#
+        )
+    };
+    let (plain, mutual) = (
+        cilium(""),
+        cilium(r#","authentication":{"mode":"required"}"#),
+    );
+    for (kind, namespace, value, expected) in [
+        (ManifestKind::NetworkPolicy, "shop", "{}", PUT),
+        (ManifestKind::NetworkPolicy, "shopping", "{}", None),
+        (ManifestKind::TracingPolicy, "pay", "{}", None),
+        (ManifestKind::TracingPolicy, "", "{}", PUT),
+        (ManifestKind::CiliumPolicy, "shop", &plain, PUT),
+        (ManifestKind::CiliumPolicy, "", &plain, PUT),
+        (ManifestKind::CiliumPolicy, "pay", &plain, None),
+        (ManifestKind::CiliumPolicy, "pay", &mutual, PUT),
+        (ManifestKind::CiliumPolicy, "pay", &plain, END),
+    ] {
+        let event = store.put(&kind.key(namespace, "p").to_string(), value);
+        assert_eq!(told(&mut vm, &event), expected, "{kind:?} in {namespace}");
+        assert_eq!(told(&mut node, &event), PUT);
+    }
+    let moved = store.put("clustermesh.io/workloads/v1/pay/cart-0", &workload("pay"));
+    assert!(matches!(
+        take(&mut vm, &moved),
+        Err(NeedsListing::NewNamespace)
+    ));
+}
+
 fn on(node: &str) -> String {
     format!(r#"{{"spec":{{"node":"{node}"}}}}"#)
 }
