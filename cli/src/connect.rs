@@ -211,7 +211,12 @@ fn remedy(global: &GlobalArgs, error: &ClientError) -> Option<String> {
 fn remedy_on_kubernetes(access: &Access, error: &ClientError) -> Option<String> {
     if error.is_denied() {
         let missing = access.missing_permission()?;
-        return Some(format!("you may only read, because {missing}"));
+        let may = if access.is_responder() {
+            "read, evacuate and drill"
+        } else {
+            "read"
+        };
+        return Some(format!("you may only {may}, because {missing}"));
     }
     let flags = access.installation().flags();
     error

@@ -90,6 +90,8 @@ pub enum Role {
     Observer,
     /// A person or tool that may read status, records and flows, and change nothing
     Reader,
+    /// A reader who may also evacuate, drill and send test packets
+    Responder,
 }
 
 /// A host name, with `*` for the first label, or an address: what a certificate can be for.
@@ -155,6 +157,7 @@ pub fn issue(args: &IssueArgs) -> Result<bool> {
         Role::Operator => Profile::Operator,
         Role::Observer => Profile::Observer,
         Role::Reader => Profile::Reader,
+        Role::Responder => Profile::Responder,
     };
     let subject = Subject {
         hosts: &args.sans,

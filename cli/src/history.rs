@@ -20,7 +20,9 @@ use crate::global::{GlobalArgs, Output, parse_life};
 use crate::output::{self, Table, printable};
 
 /// Kinds of the history that are no manifests.
-const OTHER_KINDS: [&str; 9] = [
+const OTHER_KINDS: [&str; 11] = [
+    "CA",
+    "Mesh",
     "Condition",
     "Node",
     "Peer",

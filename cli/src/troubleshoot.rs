@@ -130,9 +130,11 @@ async fn to_servers(global: &GlobalArgs, way: &Way, peer: Option<&str>) -> Vec<C
     let mut checks = ways("server", &way.config, targets(way), &OF_FLAGS).await;
     if let Some(access) = &way.access {
         let installation = access.installation();
-        let role = access
-            .missing_permission()
-            .map_or("an operator", |_| "a reader");
+        let role = match access.missing_permission() {
+            None => "an operator",
+            Some(_) if access.is_responder() => "a responder",
+            Some(_) => "a reader",
+        };
         let text = format!(
             "{installation} has the chart in namespace {}; you are {role}",
             installation.namespace()

@@ -8,6 +8,7 @@ mod name;
 pub mod password;
 mod readers;
 mod ready_made;
+mod responder;
 mod shared_ca;
 mod tokens;
 
@@ -50,6 +51,10 @@ pub struct Caller {
     common_name: Option<String>,
     /// The person or tool that the certificate was issued to.
     user_id: Option<String>,
+    /// The issuer has chosen that name.
+    is_vouched: bool,
+    /// A reader that may also evacuate and drill.
+    is_responder: bool,
     /// SHA-256 of the certificate's public key, in hex.
     key_sha256: Option<String>,
     /// The server has issued the certificate to a machine.
@@ -168,6 +173,8 @@ impl Caller {
             readable,
             common_name: Some(identity.common_name.clone()),
             user_id: None,
+            is_vouched: false,
+            is_responder: false,
             key_sha256: None,
             is_machine: false,
             is_replica: identity.organisation == Organisation::Server
@@ -193,6 +200,8 @@ impl Caller {
             readable: [].into(),
             common_name: None,
             user_id: None,
+            is_vouched: false,
+            is_responder: false,
             key_sha256: None,
             is_machine: false,
             is_replica: false,
@@ -221,6 +230,8 @@ impl Caller {
             readable: [].into(),
             common_name: None,
             user_id: None,
+            is_vouched: false,
+            is_responder: false,
             key_sha256: None,
             is_machine: false,
             is_replica: false,

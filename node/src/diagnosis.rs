@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clustermesh_client::Client;
+use clustermesh_process::identity::{is_responder, user_id};
 use clustermesh_process::{Drain, ServerTls};
 use clustermesh_rpc::v1::Hello;
 use clustermesh_rpc::v1::diagnosis_server::DiagnosisServer;
@@ -130,6 +131,8 @@ impl DiagnosisFeature {
         let stream = tls.accept(stream).await?;
         let service = DiagnosisServer::new(service::Service {
             caller: stream.peer_subject().map_err(|reason| anyhow!(reason))?,
+            user_id: stream.peer_certificate().and_then(user_id),
+            is_responder: stream.peer_certificate().is_some_and(is_responder),
             feature: self,
             drain,
         });

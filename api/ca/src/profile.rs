@@ -2,7 +2,7 @@
 
 use clustermesh_api::names::hubble_names;
 use clustermesh_process::Organisation;
-use clustermesh_process::identity::{MACHINE_TITLE, USER_ID};
+use clustermesh_process::identity::{MACHINE_TITLE, RESPONDER_TITLE, USER_ID};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
 
 use crate::CaError;
@@ -29,6 +29,8 @@ pub enum Profile {
     Observer,
     /// A person or tool that may read status, records and flows.
     Reader,
+    /// A reader who may also evacuate, drill and send test packets.
+    Responder,
     /// A pod or VM: an X.509 SVID, whose name is the SPIFFE ID. It has no organisation, so it gives no role towards a server.
     Workload,
 }
@@ -43,7 +45,7 @@ impl Profile {
             Self::Peer => Organisation::Peer,
             Self::Operator => Organisation::Operator,
             Self::Observer => Organisation::Observer,
-            Self::Reader => Organisation::Reader,
+            Self::Reader | Self::Responder => Organisation::Reader,
             Self::Workload => return None,
         })
     }
@@ -52,7 +54,7 @@ impl Profile {
     const fn serves(self) -> bool {
         match self {
             Self::Server | Self::Node | Self::Machine | Self::Observer | Self::Workload => true,
-            Self::Peer | Self::Operator | Self::Reader => false,
+            Self::Peer | Self::Operator | Self::Reader | Self::Responder => false,
         }
     }
 }
@@ -88,7 +90,7 @@ impl<'a> Subject<'a> {
         let name = self.name;
         match self.profile {
             Profile::Operator => format!("admin-{}", self.cluster),
-            Profile::Reader => format!("reader-{}", self.cluster),
+            Profile::Reader | Profile::Responder => format!("reader-{}", self.cluster),
             Profile::Peer if name != "remote" && !name.starts_with("remote-") => {
                 format!("remote-{name}")
             }
@@ -115,11 +117,16 @@ impl<'a> Subject<'a> {
             name.push(DnType::OrganizationName, organisation.as_str());
             name.push(DnType::OrganizationalUnitName, self.cluster);
             name.push(DnType::CommonName, self.common_name());
-            if self.profile == Profile::Operator && !self.name.is_empty() {
+            if matches!(self.profile, Profile::Operator | Profile::Responder)
+                && !self.name.is_empty()
+            {
                 name.push(DnType::from_oid(&USER_ID), self.name);
             }
             if self.profile == Profile::Machine {
                 name.push(DnType::from_oid(&TITLE), MACHINE_TITLE);
+            }
+            if self.profile == Profile::Responder {
+                name.push(DnType::from_oid(&TITLE), RESPONDER_TITLE);
             }
         } else {
             let id = self.name.try_into();

@@ -128,19 +128,32 @@ pub const MACHINE_TITLE: &str = "machine";
 /// Whether the server has issued this certificate to a machine. Releases before this mark did not set it.
 #[must_use]
 pub fn is_machine(der: &CertificateDer<'_>) -> bool {
+    has_title(der, MACHINE_TITLE)
+}
+
+/// The title in the subject of a reader who may also evacuate, drill and send test packets. Older members take it for a reader.
+pub const RESPONDER_TITLE: &str = "responder";
+
+/// Whether the subject has that title.
+#[must_use]
+pub fn is_responder(der: &CertificateDer<'_>) -> bool {
+    has_title(der, RESPONDER_TITLE)
+}
+
+fn has_title(der: &CertificateDer<'_>, wanted: &str) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else {
         return false;
     };
     certificate
         .subject()
         .iter_by_oid(&OID_X509_TITLE)
-        .any(|title| title.as_str().is_ok_and(|title| title == MACHINE_TITLE))
+        .any(|title| title.as_str().is_ok_and(|title| title == wanted))
 }
 
 /// The object identifier of `UID` in a subject. Operators share one common name, and this tells them apart.
 pub const USER_ID: [u64; 7] = [0, 9, 2342, 19_200_300, 100, 1, 1];
 
-/// The subject's [`USER_ID`]. It grants nothing.
+/// The subject's [`USER_ID`].
 #[must_use]
 pub fn user_id(der: &CertificateDer<'_>) -> Option<String> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;

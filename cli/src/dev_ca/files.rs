@@ -115,6 +115,13 @@ pub fn compare(dir: &Path, name: &str, wanted: &Subject<'_>, ca_pem: &str) -> Re
             )));
         }
     }
+    if clustermesh_process::identity::is_responder(&der)
+        != (wanted.profile == clustermesh_ca::Profile::Responder)
+    {
+        return Ok(Existing::Different(
+            "only one of the two is a responder's".to_owned(),
+        ));
+    }
     let mut found = sans(&certificate);
     // Certificates of earlier releases lack these.
     let own_names = wanted.profile_hosts();

@@ -8,8 +8,8 @@ use clustermesh_core::pb::{auth_change::Change, proposal::Command};
 use clustermesh_rpc::v1::{HistoryCategory as Category, HistoryEntry};
 use serde_json::{Value, json};
 
-use crate::conditions;
 use crate::diff::{Diff, Secrecy, clean};
+use crate::{commands, conditions};
 
 /// The author of what no client has asked for.
 pub const SERVER: &str = "clustermesh-server";
@@ -60,7 +60,12 @@ pub fn is_recorded(key: &[u8]) -> bool {
     has(NODES_PREFIX)
         || (has("clustermesh.")
             && (own.into_iter().any(has)
+                || is_command(key)
                 || ManifestKind::ALL.iter().any(|kind| has(kind.prefix()))))
+}
+
+fn is_command(key: &[u8]) -> bool {
+    commands::KEYS.iter().any(|of| of.as_bytes() == key)
 }
 
 /// Whether a shared service has lost its last ready backend in a cluster, or has got its first. Apply waits for this, so it
@@ -124,6 +129,12 @@ pub fn of_key(mut entry: HistoryEntry, key: &[u8], values: Sides<&[u8]>) -> Opti
         [_, None] => "deleted",
         _ => "changed",
     };
+    if is_command(key) {
+        let found = commands::describe(key, values)?;
+        entry.set_category(Category::Changes);
+        named(&mut entry, found.kind, &found.name, found.action);
+        return Some(with_diff(entry, &found.sides, "", Secrecy::Open));
+    }
     let read = |bytes: &[u8]| {
         serde_json::from_slice(bytes).unwrap_or_else(|_| json!({ "unreadableBytes": bytes.len() }))
     };

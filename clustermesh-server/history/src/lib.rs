@@ -11,6 +11,7 @@
 //! Only `journal`, `segment` and `backup` do I/O. Time is always an argument.
 
 pub mod backup;
+mod commands;
 pub mod conditions;
 mod describe;
 mod diff;

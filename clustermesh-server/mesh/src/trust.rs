@@ -13,7 +13,8 @@ use crate::allocate::Plan;
 use crate::members::is_removed;
 use crate::{Draft, Reader, keys, sessions};
 
-const ORDERS_KEY: &str = "clustermesh.io/alloc/trust/orders";
+/// The key of the [`Orders`].
+pub const ORDERS_KEY: &str = "clustermesh.io/alloc/trust/orders";
 const HOLDERS_PREFIX: &str = "clustermesh.io/alloc/trust/holders/";
 /// Keys on record for one holder. Each replica of a peer may have its own.
 const KEYS_MAX: usize = 8;

@@ -21,6 +21,13 @@ pub enum Credentials {
     Token(Bytes),
     /// A user by name: the common name of a certificate.
     User(String),
+    /// An operator: the user with the person's name where there is one, else the one that all operators share.
+    Person {
+        /// The certificate's UID.
+        name: String,
+        /// Its common name.
+        shared: String,
+    },
     /// Another cluster's server: the user by its certificate's common name where there is one, else the one for all
     /// peers.
     Peer(String),
@@ -48,6 +55,12 @@ impl Credentials {
         Ok(match (&caller.role, &caller.common_name) {
             (Role::Node { .. }, _) => Self::Agent,
             (Role::Peer { .. }, Some(name)) => Self::Peer(name.clone()),
+            (Role::Operator { .. }, Some(shared)) if let Some(name) = caller.vouched_name() => {
+                Self::Person {
+                    name: name.to_owned(),
+                    shared: shared.clone(),
+                }
+            }
             (_, Some(name)) => Self::User(name.clone()),
             (_, None) => Self::Nobody,
         })
@@ -67,7 +80,10 @@ impl Credentials {
             Self::System | Self::Agent => return Ok(None),
             Self::Nobody => return Ok(Some(Actor::NOBODY)),
             Self::User(name) => name.as_str(),
-            Self::Peer(name) if state.auth().user(name).is_some() => name.as_str(),
+            Self::Peer(name) | Self::Person { name, .. } if state.auth().user(name).is_some() => {
+                name.as_str()
+            }
+            Self::Person { shared, .. } => shared.as_str(),
             Self::Peer(_) => REMOTE,
             Self::Token(digest) => state
                 .auth()

@@ -3,10 +3,19 @@
 use super::Caller;
 
 impl Caller {
-    /// The same, by a certificate with this UID.
+    /// The same, by a certificate with this UID. `is_vouched`: the issuer has chosen that, and not the holder.
     #[must_use]
-    pub fn with_user_id(self, user_id: Option<String>) -> Self {
-        Self { user_id, ..self }
+    pub fn with_user_id(self, user_id: Option<String>, is_vouched: bool) -> Self {
+        Self {
+            user_id,
+            is_vouched,
+            ..self
+        }
+    }
+
+    /// The UID, if it may decide about permissions.
+    pub(super) fn vouched_name(&self) -> Option<&str> {
+        self.user_id.as_deref().filter(|_| self.is_vouched)
     }
 
     /// `NAME at ADDRESS`. `user` is the owner of the call's token, if it has one.

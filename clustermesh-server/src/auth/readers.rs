@@ -24,8 +24,9 @@ pub struct ReadingPeers(watch::Sender<Readers>);
 
 #[derive(Debug, Default)]
 struct Readers {
-    /// Without a list, all count that the cluster's own CA has certified.
-    listed: Option<BTreeSet<String>>,
+    listed: BTreeSet<String>,
+    /// Otherwise all others count, too, that the cluster's own CA has certified, and that are in no other group.
+    is_only_listed: bool,
     shared_ca: Option<Arc<SharedCa>>,
     members: BTreeMap<String, Arc<MemberTls>>,
     /// The members that may read. The others may only follow the roster and meet.
@@ -69,7 +70,8 @@ impl ReadingPeers {
             }
         }
         self.0.send_replace(Readers {
-            listed: config.only_listed_peers.then_some(names),
+            listed: names,
+            is_only_listed: config.only_listed_peers,
             shared_ca: shared_ca.ok().flatten().map(Arc::new),
             members,
             reading_members,
@@ -114,7 +116,8 @@ impl ReadingPeers {
         let is_listed = if caller.is_of_shared_ca {
             readers.shared_ca.as_ref().is_some_and(|ca| ca.has(peer))
         } else {
-            readers.listed.as_ref().is_none_or(|all| all.contains(peer))
+            readers.listed.contains(peer)
+                || !(readers.is_only_listed || readers.members.contains_key(peer))
         };
         is_listed.ok_or_else(|| {
             format!(

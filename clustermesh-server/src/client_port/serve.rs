@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_ca::Certificate;
-use clustermesh_process::identity::{is_machine, user_id};
+use clustermesh_process::identity::{is_machine, is_responder, user_id};
 use clustermesh_process::permits::Permits;
 use clustermesh_process::tls::{DelegateTls, members_named};
 use clustermesh_process::{CertificateSubject, Drain, Listener, ServerTls, TlsConnection};
@@ -538,7 +538,8 @@ fn caller(shared: &Shared, certificate: Certificate, proof: Proof, remote: Socke
             }
             Caller::new(&identity, shared.cluster.as_deref())
                 .with_key(certificate.key_id.clone())
-                .with_user_id(user_id(&der))
+                .with_user_id(user_id(&der), !shared.trust.is_on_kubernetes())
+                .with_responder_mark(is_responder(&der))
                 .with_machine_mark(is_machine(&der))
                 .with_address(remote.ip())
         }

@@ -79,6 +79,8 @@ pub struct KubernetesSection {
     pub cli_operator_account: Option<String>,
     /// The same for a reader's certificate.
     pub cli_reader_account: Option<String>,
+    /// The same for a responder's certificate.
+    pub cli_responder_account: Option<String>,
     /// Pods of this account join as connectors, each under its own name.
     pub connector_account: Option<String>,
     /// Life of these certificates.
@@ -101,6 +103,7 @@ impl KubernetesSection {
             ("cli_operator_account", self.cli_operator_account.as_ref()),
             ("connector_account", self.connector_account.as_ref()),
             ("cli_reader_account", self.cli_reader_account.as_ref()),
+            ("cli_responder_account", self.cli_responder_account.as_ref()),
         ];
         for (name, account) in accounts {
             if account.is_some_and(|account| !account.starts_with("system:serviceaccount:")) {

@@ -137,6 +137,10 @@ fn judge(settings: &KubernetesSection, reviewed: Reviewed, node: &str) -> Result
         (&settings.operator_account, (Profile::Operator, life)),
         (&settings.cli_reader_account, (Profile::Reader, of_users)),
         (
+            &settings.cli_responder_account,
+            (Profile::Responder, of_users),
+        ),
+        (
             &settings.cli_operator_account,
             (Profile::Operator, of_users),
         ),

@@ -170,7 +170,12 @@ impl Mesh for MeshService {
         &self,
         request: Request<ApplyRequest>,
     ) -> Result<Response<ApplyResponse>, Status> {
-        let author = self.shared.permit(&request, Access::Write).await?.author();
+        let caller = Caller::of(&request)?;
+        let author = self
+            .shared
+            .permit(&request, caller.access_for_manifests())
+            .await?
+            .author();
         let ApplyRequest {
             manifests_json,
             dry_run,
@@ -194,6 +199,8 @@ impl Mesh for MeshService {
         let (valid, manifests) = validation
             .await
             .map_err(|error| Status::internal(format!("cannot validate the manifests: {error}")))?;
+        // An invalid manifest fails the whole request.
+        caller.check_kinds(valid.iter().flatten().map(Manifest::kind))?;
         let settings = Arc::clone(&self.shared.settings);
         let done = self
             .shared
@@ -222,8 +229,14 @@ impl Mesh for MeshService {
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<DeleteResponse>, Status> {
-        let author = self.shared.permit(&request, Access::Write).await?.author();
+        let caller = Caller::of(&request)?;
+        let author = self
+            .shared
+            .permit(&request, caller.access_for_manifests())
+            .await?
+            .author();
         let objects = request.into_inner().objects;
+        caller.check_kinds(objects.iter().map(|of| of.kind.as_str()))?;
         let settings = Arc::clone(&self.shared.settings);
         let Done { result, revision } = self
             .shared

@@ -55,7 +55,8 @@ impl Trust {
     }
 
     /// There, nodes and users must keep proving who they are by a token.
-    fn is_on_kubernetes(&self) -> bool {
+    #[must_use]
+    pub fn is_on_kubernetes(&self) -> bool {
         self.files.are_of_secret
             || self
                 .config()

@@ -13,7 +13,7 @@ use clustermesh_mesh::trust::{
     Kind, Rotation, Seen, Skip, Stage, holders, keys_of, orders, plan_forget, plan_orders,
     plan_seen,
 };
-use clustermesh_mesh::{Draft, Reader};
+use clustermesh_mesh::{Draft, Reader, roster};
 use clustermesh_process::tick::tick;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -172,6 +172,14 @@ impl Trust {
                 // Until now, the holder of a leaked key could create them.
                 if ends_forced {
                     revoke_tokens_and_approvals(&mut draft);
+                    // A roster that cannot be read admits nobody.
+                    let ended = roster::plan(reader, |membership| {
+                        membership.revoke_all();
+                        Ok(())
+                    });
+                    if let Ok(ended) = ended {
+                        draft.absorb(ended.txn);
+                    }
                 }
             }
             Plan {

@@ -103,7 +103,7 @@ impl TrustService {
         let asker = self.trust.store.asked_by(request)?;
         asker.linearize().await?;
         asker.permit_records(access)?;
-        Ok(caller.describe(None))
+        Ok(asker.author())
     }
 }
 
@@ -231,7 +231,7 @@ impl trust_server::Trust for TrustService {
                     .map_err(failed)?
             }
         };
-        begin(&self.planner, wanted).await?;
+        begin(&self.planner.by(by.clone()), wanted).await?;
         info!(by, ?skip, "rotating the CA");
         Ok(Response::new(trust.status()))
     }
@@ -302,7 +302,7 @@ impl trust_server::Trust for TrustService {
             ?serials,
             "revoking certificates"
         );
-        commit(&self.planner, move |reader, now_ms| {
+        commit(&self.planner.by(by), move |reader, now_ms| {
             plan_orders(reader, |orders| {
                 orders.crls += &crls;
                 if serial.is_empty() {

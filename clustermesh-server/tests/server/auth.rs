@@ -477,3 +477,24 @@ async fn a_password_may_be_given_as_its_hash() {
     }
     authenticate(&admin, "alice", "both").await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operators_own_name_chooses_the_user_if_there_is_one() {
+    let pki = Pki::new();
+    let cluster = Cluster::start(&pki, 1, &[]).await;
+    enabled(&pki, &cluster).await;
+    for (person, is_restricted) in [("alice", true), ("bob", false)] {
+        let operator = cluster.client(pki.issue_with("operator", "c1", "admin-c1", |params| {
+            let user_id = rcgen::DnType::from_oid(&clustermesh_process::identity::USER_ID);
+            params.distinguished_name.push(user_id, person);
+        }));
+        operator.put(put("app/a", "1")).await.unwrap();
+        for outcome in [
+            operator.put(put("other", "1")).await.map(drop),
+            operator.init_mesh("prod".to_owned()).await.map(drop),
+        ] {
+            let is_denied = outcome.as_ref().is_err_and(|error| error.is_denied());
+            assert_eq!(is_denied, is_restricted, "{person}: {outcome:?}");
+        }
+    }
+}

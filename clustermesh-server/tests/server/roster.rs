@@ -28,7 +28,7 @@ struct Site {
     operator: Client,
 }
 
-fn entry_point() -> &'static str {
+pub fn entry_point() -> &'static str {
     let address = format!("127.0.0.1:{}", free_port());
     format!("listen_entry = '{address}'\nadvertise.endpoints = ['{address}']\n").leak()
 }
@@ -40,7 +40,7 @@ fn joining(token: &str) -> JoinMeshRequest {
     }
 }
 
-fn terms(name: &str) -> InviteClusterRequest {
+pub fn terms(name: &str) -> InviteClusterRequest {
     InviteClusterRequest {
         name: name.to_owned(),
         group: "prod".to_owned(),
@@ -392,4 +392,33 @@ async fn replicas_join_from_a_file_once_and_all_show_why_they_cannot() {
     };
     std::fs::write(&file, hub.token(request).await).unwrap();
     until_member(&follower, "c1", |own| !own.removed && own.incarnation == 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_with_the_founders_ca_cannot_join() {
+    let hub = Site::founder(1).await;
+    let twin = Cluster::start(&hub.pki, 2, &[]).await;
+    let token = hub.token(terms("c2")).await;
+    let joined = twin.operator(&hub.pki).join_mesh(joining(&token)).await;
+    assert_refused(joined, "same CA as the member c1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_group_reads_nothing_with_an_earlier_peer_certificate() {
+    let (hub, dev) = tokio::join!(Site::founder(1), Site::start(2, ""));
+    let earlier = hub.cluster.client(hub.pki.issue("peer", "c2", "remote-c2"));
+    let key = "cilium/cluster-config/c1";
+    earlier.get(key).await.unwrap();
+    let request = InviteClusterRequest {
+        group: "dev".to_owned(),
+        ..terms("c2")
+    };
+    dev.join(&hub.token(request).await).await.unwrap();
+    soon("the refusal", async {
+        while earlier.get(key).await.is_ok() {
+            sleep(PAUSE).await;
+        }
+    })
+    .await;
+    hub.operator.get(key).await.unwrap();
 }

@@ -139,7 +139,12 @@ async fn one_revocation_ends_all_certificates_of_a_user_and_no_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forced_rotation_ends_tokens_and_the_return_of_absent_machines() {
     let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
-    let cluster = cluster_with(&pki, 1, "").await;
+    let mut cluster = cluster_with(&pki, 1, "").await;
+    cluster.stop().await;
+    cluster.extra = [crate::roster::entry_point(), cluster.extra]
+        .concat()
+        .leak();
+    cluster.restart(&pki).await;
     let (admin, ca) = (
         pki.issue("operator", "c1", "admin"),
         pki.dir.path().join("ca.crt"),
@@ -166,6 +171,11 @@ async fn a_forced_rotation_ends_tokens_and_the_return_of_absent_machines() {
     let by_token = || Proof::Token(made.token.clone());
     join("absent", by_token()).await.unwrap();
     join("present", by_token()).await.unwrap();
+    operator.init_mesh("prod".to_owned()).await.unwrap();
+    let terms = crate::roster::terms("c2");
+    operator.invite_cluster(terms).await.unwrap();
+    let invitations = async || operator.roster().await.unwrap().invitations.len();
+    assert_eq!(invitations().await, 1);
     let forced = RotateCaRequest {
         force: true,
         skip_absent: false,
@@ -185,6 +195,7 @@ async fn a_forced_rotation_ends_tokens_and_the_return_of_absent_machines() {
         }
     })
     .await;
+    assert_eq!(invitations().await, 0);
     join("present", Proof::KnownKey(true)).await.unwrap();
     for (node, proof) in [("new", by_token()), ("absent", Proof::KnownKey(true))] {
         let error = join(node, proof).await.unwrap_err();

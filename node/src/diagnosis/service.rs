@@ -26,6 +26,9 @@ type Answer = Result<Response<DiagnosisMessage>, Status>;
 pub(super) struct Service {
     pub feature: Arc<DiagnosisFeature>,
     pub caller: CertificateSubject,
+    /// The person behind the common name, which all operators share.
+    pub user_id: Option<String>,
+    pub is_responder: bool,
     pub drain: Drain,
 }
 
@@ -35,8 +38,9 @@ enum Right {
     Send,
 }
 
-fn has_right(caller: &CertificateSubject, cluster: &str, right: Right) -> bool {
-    let is_reading = caller.organisation == Organisation::Reader && right == Right::Read;
+fn has_right(caller: &CertificateSubject, is_responder: bool, cluster: &str, right: Right) -> bool {
+    let is_reading =
+        caller.organisation == Organisation::Reader && (right == Right::Read || is_responder);
     caller.cluster == cluster && (caller.organisation == Organisation::Operator || is_reading)
 }
 
@@ -51,11 +55,16 @@ impl Service {
         request: &Request<DiagnosisMessage>,
         right: Right,
     ) -> Result<T, Status> {
-        if !has_right(&self.caller, &self.feature.node.config.cluster, right) {
+        if !has_right(
+            &self.caller,
+            self.is_responder,
+            &self.feature.node.config.cluster,
+            right,
+        ) {
             self.feature.count("denied");
             return Err(Status::permission_denied(match right {
                 Right::Read => "only operators and readers of this cluster may ask its agents",
-                Right::Send => "only operators of this cluster may make a pod send",
+                Right::Send => "only operators and responders of this cluster may make a pod send",
             }));
         }
         serde_json::from_slice(&request.get_ref().json)
@@ -81,7 +90,7 @@ impl Service {
         })?;
         self.feature.count("sent");
         info!(
-            by = self.caller.common_name,
+            by = self.user_id.as_ref().unwrap_or(&self.caller.common_name),
             pod = name,
             to,
             "a pod sends test packets for an operator"
@@ -190,14 +199,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_operators_of_this_cluster_may_make_a_pod_send() {
-        for (organisation, expected) in [
-            (Organisation::Operator, [true, true]),
-            (Organisation::Reader, [true, false]),
-            (Organisation::Observer, [false; 2]),
-            (Organisation::Node, [false; 2]),
-            (Organisation::Peer, [false; 2]),
-            (Organisation::Server, [false; 2]),
+    fn only_operators_and_responders_of_this_cluster_may_make_a_pod_send() {
+        for (organisation, is_responder, expected) in [
+            (Organisation::Operator, false, [true, true]),
+            (Organisation::Reader, true, [true, true]),
+            (Organisation::Reader, false, [true, false]),
+            (Organisation::Observer, true, [false; 2]),
+            (Organisation::Node, true, [false; 2]),
+            (Organisation::Peer, true, [false; 2]),
+            (Organisation::Server, true, [false; 2]),
         ] {
             let caller = CertificateSubject {
                 organisation,
@@ -205,7 +215,8 @@ mod tests {
                 common_name: "x".to_owned(),
             };
             let rights = |cluster| {
-                [Right::Read, Right::Send].map(|right| has_right(&caller, cluster, right))
+                [Right::Read, Right::Send]
+                    .map(|right| has_right(&caller, is_responder, cluster, right))
             };
             assert_eq!(rights("east"), expected, "{organisation:?}");
             assert_eq!(rights("west"), [false; 2]);

@@ -1,6 +1,6 @@
 //! How `clustermesh` reaches the server from a machine that has only a kubeconfig.
 //!
-//! The user asks the API server for a token of the operator's service account, or else of the reader's. RBAC decides.
+//! The user asks the API server for a token of the operator's service account, or else of the responder's or the reader's. RBAC decides.
 //! The server exchanges that token for a short-lived certificate, whose key stays in this process. All connections
 //! are port-forwards to the server's pods. The server tunnels those to agents, so a user needs no access to their pods.
 
@@ -33,7 +33,7 @@ use kube::api::PostParams;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{AUDIENCE, CA, CERTIFICATE, OPERATOR, READER, SERVER};
+use crate::cluster::{AUDIENCE, CA, CERTIFICATE, OPERATOR, READER, RESPONDER, SERVER};
 pub(crate) use exec::AGENT_CONTAINER;
 pub use exec::{Ended, Pods};
 pub(crate) use installation::USUAL_NAMESPACE;
@@ -57,7 +57,9 @@ pub struct Access {
     port: u16,
     /// The server's pods, beginning with the one that has answered.
     pods: Vec<String>,
-    /// Why the user is only a reader.
+    /// The service account whose tokens the user gets.
+    account: &'static str,
+    /// Why the user is no operator.
     refusal: Option<String>,
     /// By the wall clock, which goes on while a laptop sleeps.
     renewal: Mutex<SystemTime>,
@@ -104,11 +106,16 @@ impl Access {
             published_ca(&installation),
             token(&installation, OPERATOR)
         );
-        let (token, refusal) = match operator {
-            Ok(token) => (token, None),
-            Err(error) if error.is_forbidden() => {
-                (token(&installation, READER).await?, Some(error.to_string()))
-            }
+        let (account, token, refusal) = match operator {
+            Ok(token) => (OPERATOR, token, None),
+            Err(error) if error.is_forbidden() => match token(&installation, RESPONDER).await {
+                Ok(token) => (RESPONDER, token, Some(error.to_string())),
+                Err(_) => (
+                    READER,
+                    token(&installation, READER).await?,
+                    Some(error.to_string()),
+                ),
+            },
             Err(error) => return Err(error.into()),
         };
         let (pods, ca) = (pods?, ca?);
@@ -123,6 +130,7 @@ impl Access {
             issuer,
             port,
             pods,
+            account,
             refusal,
             renewal: Mutex::new(renewal),
         })
@@ -155,7 +163,13 @@ impl Access {
         &self.issuer.installation
     }
 
-    /// The permission that a reader lacks for changes. `None` for an operator.
+    /// Whether the user may evacuate and drill, but is no operator.
+    #[must_use]
+    pub fn is_responder(&self) -> bool {
+        self.account == RESPONDER
+    }
+
+    /// The permission that the user lacks for changes. `None` for an operator.
     #[must_use]
     pub fn missing_permission(&self) -> Option<&str> {
         self.refusal.as_deref()
@@ -169,13 +183,10 @@ impl Access {
         let mut renewal = self.renewal.lock().await;
         if SystemTime::now() >= *renewal {
             let installation = self.installation();
-            let account = if self.refusal.is_some() {
-                READER
-            } else {
-                OPERATOR
-            };
-            let (pods, token) =
-                tokio::try_join!(installation.server_pods(), token(installation, account))?;
+            let (pods, token) = tokio::try_join!(
+                installation.server_pods(),
+                token(installation, self.account)
+            )?;
             *renewal = self.issuer.enrol(&pods, &token).await?.1;
         }
         Ok(())

@@ -42,6 +42,8 @@ pub const NODE: &str = "clustermesh-node";
 pub const PAGE: &str = "clustermesh-ui";
 /// ServiceAccount and ClusterRole of users who may only read.
 pub const READER: &str = "clustermesh-reader";
+/// ServiceAccount and ClusterRole of users who may also evacuate, drill and send test packets.
+pub const RESPONDER: &str = "clustermesh-responder";
 /// ServiceAccount and ClusterRole of users who may change the mesh.
 pub const OPERATOR: &str = "clustermesh-operator";
 /// Audience of the tokens that the server exchanges for certificates. The API server takes none of them for itself.

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use clustermesh_ca::Certificate;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol};
 use clustermesh_kubernetes_admin::cluster::{
-    self, AUDIENCE, FIRST_PAUSE, NODE, OPERATOR, PAGE, READER,
+    self, AUDIENCE, FIRST_PAUSE, NODE, OPERATOR, PAGE, READER, RESPONDER,
 };
 use clustermesh_process::{Backoff, KnownAuthority, LastFault, TlsPaths};
 use clustermesh_rpc::v1::enrol_request::Proof;
@@ -113,7 +113,7 @@ pub(super) fn serve(args: &ServerArgs, listen: &str, table: &mut Table) -> Resul
     };
     let account = |name: &str| format!("system:serviceaccount:{}:{name}", args.namespace);
     let own = |file: &str| path_value(&Path::new(ACCOUNT_FOLDER).join(file));
-    let settings: [(&str, Value); 8] = [
+    let settings: [(&str, Value); 9] = [
         ("url", url(host, giving.api_port).into()),
         ("ca", own("ca.crt")),
         ("token_file", own("token")),
@@ -121,6 +121,7 @@ pub(super) fn serve(args: &ServerArgs, listen: &str, table: &mut Table) -> Resul
         ("node_account", account(NODE).into()),
         ("cli_operator_account", account(OPERATOR).into()),
         ("cli_reader_account", account(READER).into()),
+        ("cli_responder_account", account(RESPONDER).into()),
         ("certificate_life_seconds", LIFE_SECONDS.into()),
     ];
     let page = giving

@@ -80,6 +80,11 @@ pub enum RosterError {
         "the invitation is unknown, revoked, expired or used; get a new one with `clustermesh mesh invite`"
     )]
     Refused,
+    /// That member's name.
+    #[error(
+        "this cluster has the same CA as the member {0}; give it a CA of its own, and join again"
+    )]
+    SharedCa(String),
     /// A token of another cluster.
     #[error(
         "the invitation is for {invited}, and this cluster is {own}; run `clustermesh mesh invite {own}` in a founder"

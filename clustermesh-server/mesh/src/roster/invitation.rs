@@ -152,10 +152,15 @@ impl Membership {
             .ok_or_else(|| RosterError::UnknownInvitation(name.to_owned()))
     }
 
+    /// Ends all invitations.
+    pub fn revoke_all(&mut self) {
+        self.invitations.clear();
+    }
+
     /// Admits the holder of an invitation. After a lost answer the same CA may ask again, until it has reported its card.
     ///
     /// # Errors
-    /// The invitation does not count, the card is invalid, or a limit is reached.
+    /// The invitation does not count, the card is invalid or has another member's CA, or a limit is reached.
     pub fn redeem(
         &mut self,
         newcomer: &Newcomer,
@@ -174,6 +179,14 @@ impl Membership {
                 return Err(RosterError::Refused);
             }
             _ => self.check_room(name, held.is_founder)?,
+        }
+        // The holder of a CA's key can pose as every member that has this CA.
+        let mut others = roster.present().filter(|(other, _)| *other != name);
+        if let Some((other, _)) = others.find(|(_, member)| {
+            member.incarnation.first_ca == newcomer.first_ca
+                || member.bundle == newcomer.card.bundle
+        }) {
+            return Err(RosterError::SharedCa(other.to_owned()));
         }
         let mut admission = newcomer.admission(held.incarnation, &held.group, held.is_founder)?;
         // Members may hold a group that this founder has lost in a restore.

@@ -180,7 +180,9 @@ impl Visit {
             let mut membership = shared.known()?.membership.clone();
             return redeem(&mut membership, now_seconds()).map_err(refusal);
         }
-        let claims = shared.change(redeem).await?;
+        let claims = shared
+            .change_by(&format!("{name} at {}", self.from), redeem)
+            .await?;
         // The token must stay used after a loss of all replicas. A pending copy is the operator's condition.
         shared.parts.copy.flush().await;
         shared.parts.metrics.admitted.inc();

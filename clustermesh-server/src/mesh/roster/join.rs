@@ -89,7 +89,7 @@ fn answered(founder: &str, status: &Status) -> Status {
 }
 
 /// Makes this cluster the first founder. Repeating it changes nothing.
-pub(super) async fn init(shared: &Shared, group: String) -> Result<(), Status> {
+pub(super) async fn init(shared: &Shared, by: &str, group: String) -> Result<(), Status> {
     let (config, name) = (shared.config(), shared.parts.name.clone());
     if card::awaits_address(&config) {
         return Err(card::no_address_yet());
@@ -100,12 +100,13 @@ pub(super) async fn init(shared: &Shared, group: String) -> Result<(), Status> {
         Some(_) => Err(RosterError::InMesh),
         None => Membership::found(&first, &group).map(|founded| *membership = founded),
     };
-    shared.change(found).await
+    shared.change_by(by, found).await
 }
 
 /// Redeems a token, unless this cluster has used it before.
 pub(super) async fn join(
     shared: &Shared,
+    by: &str,
     token: &MeshToken,
     allows_further_peers: bool,
 ) -> Result<(), Status> {
@@ -146,7 +147,7 @@ pub(super) async fn join(
         }
         Ok(())
     };
-    shared.change(store).await?;
+    shared.change_by(by, store).await?;
     info!(founder = token.founder, "this cluster has joined the mesh");
     Ok(())
 }
@@ -218,7 +219,13 @@ pub(super) async fn join_from_file(shared: &Shared) -> ! {
             if shared.known()?.membership.has_used(&sha256(&token.secret)) {
                 return Ok(());
             }
-            join(shared, &token, config.roster.allow_further_peers).await
+            join(
+                shared,
+                clustermesh_history::SERVER,
+                &token,
+                config.roster.allow_further_peers,
+            )
+            .await
         };
         let failed: Option<Status> = attempt.await.err();
         fault.set(failed.map(|status| JOIN_FAILS.raise("mesh", status.message())));
@@ -231,7 +238,7 @@ pub(super) async fn join_from_file(shared: &Shared) -> ! {
 }
 
 /// Has a founder remove this cluster, and forgets the mesh's peers.
-pub(super) async fn leave(shared: &Shared, is_forced: bool) -> Result<(), Status> {
+pub(super) async fn leave(shared: &Shared, by: &str, is_forced: bool) -> Result<(), Status> {
     let (known, name) = (shared.known()?, shared.parts.name.as_str());
     if known.roster.members.is_empty() {
         return Err(refusal(RosterError::InNoMesh));
@@ -252,7 +259,7 @@ pub(super) async fn leave(shared: &Shared, is_forced: bool) -> Result<(), Status
         membership.leave();
         Ok(())
     };
-    shared.change(leave).await
+    shared.change_by(by, leave).await
 }
 
 async fn resign(config: &Config) -> Result<(), Status> {

@@ -77,7 +77,7 @@ impl RosterService {
         let asker = self.0.parts.store.asked_by(request)?;
         asker.linearize().await?;
         asker.permit_records(access)?;
-        Ok(caller.describe(None))
+        Ok(asker.author())
     }
 
     fn status(&self) -> Result<Response<RosterStatus>, Status> {
@@ -109,6 +109,7 @@ impl RosterService {
 
     async fn make_token(
         &self,
+        by: &str,
         asked: InviteClusterRequest,
     ) -> Result<InviteClusterResponse, Status> {
         let (shared, name) = (&self.0, asked.name.clone());
@@ -141,7 +142,7 @@ impl RosterService {
             }
             Ok(invitation)
         };
-        let invitation = shown_invitation(&name, &shared.change(invite).await?);
+        let invitation = shown_invitation(&name, &shared.change_by(by, invite).await?);
         let (known, founder) = (shared.known()?, shared.parts.name.clone());
         let own = known.roster.member(&founder);
         let own = own.ok_or_else(|| refusal(RosterError::InNoMesh))?;
@@ -167,7 +168,7 @@ impl RosterService {
     async fn apply(&self, edit: Edit, by: &str) -> Result<(), Status> {
         let shown = format!("{edit:?}");
         let apply = move |membership: &mut Membership, now: i64| membership.edit(&edit, now);
-        self.0.change(apply).await?;
+        self.0.change_by(by, apply).await?;
         info!(by, edit = shown, "changed the roster");
         Ok(())
     }
@@ -186,23 +187,23 @@ impl roster_server::Roster for RosterService {
 
     async fn init(&self, request: Request<InitMeshRequest>) -> Answer<RosterStatus> {
         let by = self.permit(&request, Access::Write).await?;
-        join::init(&self.0, request.into_inner().group).await?;
+        join::init(&self.0, &by, request.into_inner().group).await?;
         info!(by, "this cluster is the first founder of a mesh");
         self.status()
     }
 
     async fn join(&self, request: Request<JoinMeshRequest>) -> Answer<RosterStatus> {
-        self.permit(&request, Access::Write).await?;
+        let by = self.permit(&request, Access::Write).await?;
         let asked = request.into_inner();
         let token: Result<MeshToken, MeshTokenError> = asked.token.parse();
         let token = token.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        join::join(&self.0, &token, asked.allow_further_peers).await?;
+        join::join(&self.0, &by, &token, asked.allow_further_peers).await?;
         self.status()
     }
 
     async fn leave(&self, request: Request<LeaveMeshRequest>) -> Answer<RosterStatus> {
         let by = self.permit(&request, Access::Write).await?;
-        join::leave(&self.0, request.into_inner().force).await?;
+        join::leave(&self.0, &by, request.into_inner().force).await?;
         info!(by, "this cluster has left its mesh");
         self.status()
     }
@@ -212,7 +213,7 @@ impl roster_server::Roster for RosterService {
         request: Request<InviteClusterRequest>,
     ) -> Answer<InviteClusterResponse> {
         let by = self.permit(&request, Access::Write).await?;
-        let made = self.make_token(request.into_inner()).await?;
+        let made = self.make_token(&by, request.into_inner()).await?;
         info!(by, invitation = ?made.invitation, "invited a cluster");
         Ok(Response::new(made))
     }
@@ -225,7 +226,7 @@ impl roster_server::Roster for RosterService {
         let cluster = request.into_inner().name;
         let name = cluster.clone();
         let revoke = move |membership: &mut Membership, _: i64| membership.revoke(&name);
-        self.0.change(revoke).await?;
+        self.0.change_by(&by, revoke).await?;
         info!(by, cluster, "revoked an invitation");
         self.status()
     }

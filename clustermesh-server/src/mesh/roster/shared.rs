@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use clustermesh_api::roster::{ROSTER_KEY, Roster};
+use clustermesh_history::SERVER;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::roster::{Claims, Membership, RosterError, plan};
 use clustermesh_process::Tasks;
@@ -131,10 +132,25 @@ impl Shared {
         &self,
         change: impl Fn(&mut Membership, i64) -> Result<T, RosterError> + Send + 'static,
     ) -> Result<T, Status> {
+        self.change_by(SERVER, change).await
+    }
+
+    /// The same for a change that the history attributes to `author`.
+    pub async fn change_by<T: Send + 'static>(
+        &self,
+        author: &str,
+        change: impl Fn(&mut Membership, i64) -> Result<T, RosterError> + Send + 'static,
+    ) -> Result<T, Status> {
         let planned = move |reader: &dyn Reader, now_ms: i64| {
             plan(reader, |membership| change(membership, now_ms / 1_000))
         };
-        let done = match self.parts.planner.commit(planned).await {
+        let done = match self
+            .parts
+            .planner
+            .by(author.to_owned())
+            .commit(planned)
+            .await
+        {
             Ok(done) => done,
             Err(CommitError::Refused(error)) => return Err(refusal(error)),
             Err(CommitError::Store(status)) => return Err(status),

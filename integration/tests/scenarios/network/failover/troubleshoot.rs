@@ -5,7 +5,7 @@ use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{command_in, run_unchecked};
 use clustermesh_integration::lab::machine::Machine;
 use clustermesh_integration::lab::{Lab, LabConfig};
-use clustermesh_integration::scenario::{NAMESPACE, until};
+use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -207,4 +207,45 @@ async fn troubleshoot_uses_the_resolv_conf_of_a_vm_and_of_a_pod() -> Result<()> 
         "shop/closed drops DNS queries",
     )
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_responder_diagnoses_evacuates_and_drills_but_changes_nothing_else() -> Result<()> {
+    let world = World::new(LabConfig::two_by_two()?, "none", &[(0, 0), (1, 0)]).await;
+    let a = world.lab.cluster(0);
+    let client = a.node(0).add_pod(NAMESPACE, "client").await?;
+    let pki = world.lab.folder().join("pki");
+    a.issue(&pki.to_string_lossy(), "responder", "rita", &[])
+        .await?;
+    std::fs::write(pki.join("a/pod.yaml"), workload("other", "other"))?;
+    until_report(a, "shop/client web", "OK", "20 of 20").await?;
+    for (line, refusal) in [
+        ("troubleshoot shop/client web", ""),
+        ("drill b --all --duration 2s", ""),
+        ("evacuate b", ""),
+        ("evacuate b --undo", ""),
+        ("apply -f pod.yaml", "needs an operator"),
+        ("delete service shop/web", "needs an operator"),
+        ("mesh invite c --group prod", "denied"),
+        ("snapshot save copy", "denied"),
+        ("ca rotate", "denied"),
+    ] {
+        let mut command = command_in(a.router_netns(), None, &a.binaries().join("clustermesh"));
+        let files = ["--ca=../ca.crt", "--cert=rita.crt", "--key=rita.key"];
+        command
+            .current_dir(pki.join(a.name()))
+            .args(line.split(' '));
+        command.args(files).args(["--endpoint", &a.endpoints()[0]]);
+        let output = run_unchecked(&mut command).await?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success() == refusal.is_empty() && said.contains(refusal),
+            "{line}: {output:?}"
+        );
+    }
+    let history = a.run_cli(&["history", "evacuation"]).await?;
+    ensure!(history.contains("rita at "), "{history}");
+    drop(client);
+    world.remove().await;
+    Ok(())
 }
