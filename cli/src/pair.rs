@@ -385,6 +385,11 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         }
         return Ok(());
     }
+    if connected.is_changed {
+        output::note(
+            "global Services of the same name merge their backends; a ServiceImportPolicy limits that",
+        );
+    }
     let mut policies = Map::new();
     for (cluster, peer) in sides.iter().filter(|_| connected.is_changed) {
         match admitting_in(cluster, peer).await {

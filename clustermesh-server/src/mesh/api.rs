@@ -25,11 +25,12 @@ use clustermesh_rpc::v1::{
     MeshStatusRequest, MeshStatusResponse, ObjectOutcome, PairsRequest, PairsResponse,
     TrafficRequest, TrafficResponse, WaitProgress, WaitRequest,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::auth::Caller;
+use crate::config::Config;
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::conditions::{Monitor, PAUSE_FACTOR, PAUSE_MAX};
 use crate::mesh::gossip::Gossip;
@@ -68,12 +69,12 @@ struct Shared {
     denials: denials::Cache,
     pairs: pairs::Judged,
     peers_see_all_flows: bool,
+    current: watch::Receiver<Arc<Config>>,
     drain: Drain,
 }
 
 impl MeshService {
-    /// The operator's API of `settings`' cluster. With `peers_see_all_flows`, peers also learn of flows of services that are
-    /// not shared.
+    /// The operator's API of `settings`' cluster.
     #[must_use]
     pub fn new(
         store: Store,
@@ -81,9 +82,10 @@ impl MeshService {
         planner: Planner,
         gossip: Gossip,
         monitor: Monitor,
-        peers_see_all_flows: bool,
+        current: watch::Receiver<Arc<Config>>,
         drain: Drain,
     ) -> Self {
+        let peers_see_all_flows = current.borrow().peers_see_all_flows;
         Self {
             shared: Arc::new(Shared {
                 store,
@@ -95,6 +97,7 @@ impl MeshService {
                 denials: denials::Cache::default(),
                 pairs: pairs::Judged::default(),
                 peers_see_all_flows,
+                current,
                 drain,
             }),
         }

@@ -56,7 +56,6 @@ struct ClusterParts {
     membership: watch::Receiver<membership::Published>,
     /// The configuration with the present peers. `settings` says nothing about peers.
     current: watch::Receiver<Arc<Config>>,
-    peers_see_all_flows: bool,
     agent_port: u16,
     spiffe: Option<Arc<Issuer>>,
 }
@@ -114,7 +113,6 @@ pub(super) async fn start(
         gossip,
         membership: membership::publish(current.clone(), store, Arc::clone(trust), tasks),
         current,
-        peers_see_all_flows: config.peers_see_all_flows,
         agent_port: config
             .cluster
             .as_ref()
@@ -143,7 +141,7 @@ pub(super) async fn start(
         parts.planner.clone(),
         parts.gossip.clone(),
         monitor,
-        parts.peers_see_all_flows,
+        parts.current.clone(),
         drain.clone(),
     );
     tasks.spawn("conditions", mesh.clone().watch_conditions());

@@ -8,15 +8,18 @@ use clustermesh_api::keys::{Kind, RecordKey};
 use clustermesh_api::limits::WAIT_MAX_MS;
 use clustermesh_api::records::{Node, Session, SessionState};
 use clustermesh_core::auth::Access;
+use clustermesh_mesh::peering::imports::placeholders;
 use clustermesh_mesh::{Kv, Reader as _};
 use clustermesh_rpc::v1::{Laggard, SourceRevision, WaitProgress, WaitRequest};
 use tokio::sync::mpsc;
+use tokio::task::block_in_place;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::Shared;
 use crate::mesh::agents::report::Report;
-use crate::mesh::reader::StateReader;
+use crate::mesh::peering::effective;
+use crate::mesh::reader::{LiveReader, StateReader};
 use crate::store::Store;
 
 /// Reports are looked at no more often than this.
@@ -62,7 +65,7 @@ pub(super) async fn run(
 }
 
 async fn wait(shared: &Shared, ignore_peers: bool, progress: &Progress) -> Result<(), Status> {
-    shared.store.linearize().await?;
+    wait_for_exclusions(shared, progress).await?;
     let own = SourceRevision {
         cluster: shared.settings.name.clone(),
         store_id: shared.store.cluster_id(),
@@ -104,6 +107,32 @@ async fn wait(shared: &Shared, ignore_peers: bool, progress: &Progress) -> Resul
         let _ = tokio::time::timeout(pause, changes.changed()).await;
         tokio::time::sleep(rest).await;
     }
+}
+
+/// The leader removes excluded backends from its copies of peers only after a policy is stored, so that revision comes later.
+async fn wait_for_exclusions(shared: &Shared, progress: &Progress) -> Result<(), Status> {
+    let config = effective::caught_up(&shared.store, &shared.current).await?;
+    for peer in shared.peers.all(&shared.store) {
+        let tie = config.members.ties.get(&peer.cluster).copied();
+        let reader = LiveReader(&shared.store);
+        while !block_in_place(|| placeholders(&reader, &peer.cluster, tie)).is_empty() {
+            let reason = format!(
+                "the copy of {} still has backends that no ServiceImportPolicy allows",
+                peer.cluster
+            );
+            let pending = WaitProgress {
+                laggards: vec![Laggard {
+                    node: String::new(),
+                    reason,
+                }],
+                ..WaitProgress::default()
+            };
+            // The caller ends this wait when the waiter has gone.
+            _ = progress.send(Ok(pending)).await;
+            tokio::time::sleep(ASK_INTERVAL).await;
+        }
+    }
+    Ok(())
 }
 
 async fn ask(

@@ -49,8 +49,16 @@ async fn a_policy_holds_for_stored_records_through_outages_and_restarts() {
     }
     let cart = revision_of(&at_b, "cart").await;
     allow(&at_b, "cart").await;
+    let mut wait = at_b.wait(std::time::Duration::from_secs(20)).await.unwrap();
+    let awaited = loop {
+        let progress = wait.next().await.unwrap().unwrap();
+        if progress.done {
+            break progress.targets[0].revision;
+        }
+    };
     until_has(&at_b, "db", EXCLUDED_LABEL).await;
     let db = revision_of(&at_b, "db").await;
+    assert!(db <= awaited, "the wait has ended before the exclusion");
     assert_eq!(revision_of(&at_b, "cart").await, cart);
 
     // The excluded record is never written again, so no agent can have seen its backend.
