@@ -165,6 +165,13 @@ encryption:
   # WireGuard encrypts the traffic to other clusters: docs/guides/encryption.md. Empty means `true`.
   # An `encryption.mode` in `node.config` takes precedence.
   interCluster: ""
+  # true also encrypts the pods' traffic between this cluster's nodes, as `mode = "all"`.
+  # This value and the next two are off while they are empty, unless `node.config` sets them. An upgrade turns one off only with `false`.
+  withinCluster: ""
+  # true also guards all devices, and addresses of the mesh that have no record.
+  strict: ""
+  # true also encrypts the hosts' own traffic. `encryption.control_ports` in `node.config` must then list the API server's port.
+  nodes: ""
   # A second pod on each node carries relayed traffic, which then continues while the agent restarts: docs/guides/paths.md.
   # It runs only while a peer is relayed, and never with `interCluster: false`.
   forwarder: true

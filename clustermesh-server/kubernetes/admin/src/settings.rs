@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use toml::{Table, Value};
 
 /// In the agents' settings, the keys of the chart's own values stand before this line, and `node.config` after it. Both may have
@@ -50,11 +50,67 @@ pub fn parse(text: &str, path: &Path) -> Result<(Table, Vec<String>)> {
         .get("encryption")
         .is_some_and(|of| of.get("mode").is_some())
         && let Some(Value::Table(of_chart)) = values.get_mut("encryption")
+        && of_chart.get("mode").and_then(Value::as_str) != Some("all")
     {
         of_chart.remove("mode");
     }
     let overridden = merge(&mut table, values);
     Ok((table, overridden))
+}
+
+/// Refuses new settings of the agents that protect less than the running ones only because they omit a key.
+/// A weaker value that the operator has written down passes.
+///
+/// # Errors
+/// Names the omitted settings.
+pub fn check_protection_kept(running: &Table, new: &Table) -> Result<()> {
+    fn get<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
+        match key.split_once('.') {
+            Some((section, key)) => table.get(section)?.get(key),
+            None => table.get(key),
+        }
+    }
+    let mut omitted = Vec::new();
+    for (key, strong, value) in [
+        ("encryption.mode", "all".into(), "encryption.withinCluster"),
+        ("encryption.strict", true.into(), "encryption.strict"),
+        ("encryption.nodes", true.into(), "encryption.nodes"),
+    ] {
+        if get(running, key) == Some(&strong) && get(new, key).is_none() {
+            omitted.push(format!(
+                "{key} = {strong} (set the value {value} to true, or to false to give it up)"
+            ));
+        }
+    }
+    for (key, defaults) in [
+        ("identity_check", &["node".into(), "cluster".into()][..]),
+        ("encryption.strict_cidrs", &[Value::Array(Vec::new())]),
+    ] {
+        if let Some(held) = get(running, key).filter(|held| !defaults.contains(held))
+            && get(new, key).is_none()
+        {
+            omitted.push(format!(
+                "{key} = {held} (copy it into node.config, or write {key} = {} there to give it up)",
+                defaults[0]
+            ));
+        }
+    }
+    let clusters = get(running, "encryption.clusters").and_then(Value::as_table);
+    let is_off = get(new, "encryption.mode").and_then(Value::as_str) == Some("off");
+    for (name, choice) in clusters.into_iter().flatten() {
+        let kept = get(new, "encryption.clusters").and_then(|clusters| clusters.get(name));
+        if is_off && choice.as_str() == Some("on") && kept.is_none() {
+            omitted.push(format!(
+                "encryption.clusters.{name} = {choice} (copy it into node.config, or write \"off\" there to give it up)"
+            ));
+        }
+    }
+    ensure!(
+        omitted.is_empty(),
+        "the agents would lose these settings: {}",
+        omitted.join("; ")
+    );
+    Ok(())
 }
 
 /// Returns the dotted keys whose values it has changed.
@@ -118,6 +174,61 @@ mod tests {
             );
             assert!(overridden.is_empty());
         }
+    }
+
+    #[test]
+    fn a_protection_ends_only_if_the_new_values_say_so() {
+        let of_values = |given: &str| {
+            let map = crate::chart::render("mesh", given, &[]).unwrap();
+            let map = map.split("\n---\n").find(|of| of.contains("node.toml: |"));
+            let map: serde_json::Value = serde_saphyr::from_str(map.unwrap()).unwrap();
+            let text = map["data"]["node.toml"].as_str().unwrap();
+            parse(text, Path::new("x")).unwrap().0
+        };
+        let config = |text: &str| format!("node: {{config: \"{text}\"}}");
+        let value = |text: &str| format!("encryption: {{{text}}}");
+        let (all, on) = (
+            config("encryption.mode = 'all'"),
+            "encryption = {mode = 'off', clusters.b = 'on'}",
+        );
+        for (running, new, omitted) in [
+            (all.clone(), config("mtu = 1400"), "encryption.mode"),
+            (all.clone(), value("interCluster: true"), "withinCluster"),
+            (all.clone(), value("withinCluster: true"), ""),
+            (all.clone(), value("withinCluster: false"), ""),
+            (all, config("encryption.mode = 'off'"), ""),
+            (value("strict: true"), String::new(), "encryption.strict"),
+            (value("strict: true"), value("strict: false"), ""),
+            (
+                value("nodes: true"),
+                value("strict: true"),
+                "encryption.nodes",
+            ),
+            (value("nodes: false"), String::new(), ""),
+            (
+                config("identity_check = 'strict'"),
+                String::new(),
+                "identity_check",
+            ),
+            (config("identity_check = 'cluster'"), String::new(), ""),
+            (
+                config("encryption.strict_cidrs = ['10.0.0.0/8']"),
+                String::new(),
+                "strict_cidrs",
+            ),
+            (config(on), value("interCluster: false"), "clusters.b"),
+            (config(on), String::new(), ""),
+        ] {
+            match check_protection_kept(&of_values(&running), &of_values(&new)) {
+                Ok(()) => assert_eq!(omitted, "", "{running} to {new}"),
+                Err(error) => assert!(
+                    !omitted.is_empty() && error.to_string().contains(omitted),
+                    "{error}"
+                ),
+            }
+        }
+        let both = value("withinCluster: true") + "\n" + &config("encryption.mode = 'off'");
+        assert_eq!(of_values(&both)["encryption"]["mode"].as_str(), Some("all"));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use clustermesh_kubernetes_admin::cluster::{
     CONFIG, NODE, NODE_METRICS_PORT, SERVER, SERVER_METRICS_PORT, endpoint,
 };
 use clustermesh_kubernetes_admin::connections::values;
-use clustermesh_kubernetes_admin::settings::{NODE_CONFIG, apply_defaults};
+use clustermesh_kubernetes_admin::settings::{NODE_CONFIG, apply_defaults, check_protection_kept};
 use clustermesh_kubernetes_core::peers::{Facts, Peer};
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
@@ -54,7 +54,12 @@ struct Flags<T: Args> {
 pub fn check(args: &CheckArgs) -> Result<()> {
     let text = std::fs::read_to_string(&args.manifest);
     let text = text.with_context(|| args.manifest.display().to_string())?;
-    let (server, is_chained) = check_settings(&text)?;
+    let (server, is_chained, agent) = check_settings(&text)?;
+    for folder in &args.running {
+        // Settings that are no TOML protect nothing, and this upgrade may be their repair.
+        let running = settings(&folder.join(AGENT_SETTINGS)).unwrap_or_default();
+        check_protection_kept(&running, &agent)?;
+    }
     let Some(folder) = args.running.iter().find(|of| of.join("name").exists()) else {
         return Ok(());
     };
@@ -122,8 +127,8 @@ fn program(name: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(name))
 }
 
-/// Returns the server's arguments, and the value `cni.chaining`.
-fn check_settings(manifest: &str) -> Result<(ServerArgs, bool)> {
+/// Returns the server's arguments, the value `cni.chaining`, and the agents' settings.
+fn check_settings(manifest: &str) -> Result<(ServerArgs, bool, Table)> {
     let mut objects: Vec<Value> = Vec::new();
     for document in manifest.split("\n---\n") {
         objects.push(serde_saphyr::from_str(document)?);
@@ -141,6 +146,7 @@ fn check_settings(manifest: &str) -> Result<(ServerArgs, bool)> {
             .unwrap_or_default();
         replace(&folder.path().join(file), text.as_bytes(), 0o600)?;
     }
+    let agent = settings(&folder.path().join(AGENT_SETTINGS))?;
     let mut server: ServerArgs = flags(find("StatefulSet", SERVER)?)?;
     server.settings = folder.path().join("server.toml");
     server.out = folder.path().join("out");
@@ -168,7 +174,7 @@ fn check_settings(manifest: &str) -> Result<(ServerArgs, bool)> {
         find("ConfigMap", CONFIG)?["data"][values::KEY].as_str(),
     )?;
     let is_chained = find("ConfigMap", CONFIG)?["data"]["chaining"] == "true";
-    Ok((server, is_chained))
+    Ok((server, is_chained, agent))
 }
 
 /// The arguments of a workload's `setup` container.

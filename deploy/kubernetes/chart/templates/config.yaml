@@ -60,10 +60,24 @@ data:
     nat64.dns64 = true
     {{- end }}
     {{- if eq (toString .Values.encryption.interCluster) "false" }}
+    {{- if .Values.encryption.withinCluster }}
+    {{- fail "encryption.withinCluster also encrypts to other clusters. Leave encryption.interCluster empty" }}
+    {{- end }}
     encryption.mode = "off"
     {{- end }}
-    {{- if .Values.encryption.interCluster }}
+    {{- if .Values.encryption.withinCluster }}
+    encryption.mode = "all"
+    {{- end }}
+    {{- if eq (toString .Values.encryption.withinCluster) "false" }}
+    {{- if eq (toString .Values.encryption.interCluster) "" "true" }}
     encryption.mode = "inter-cluster"
+    {{- end }}
+    {{- end }}
+    {{- if eq (toString .Values.encryption.strict) "true" "false" }}
+    encryption.strict = {{ .Values.encryption.strict }}
+    {{- end }}
+    {{- if eq (toString .Values.encryption.nodes) "true" "false" }}
+    encryption.nodes = {{ .Values.encryption.nodes }}
     {{- end }}
     {{- if .Values.encryption.backend }}
     encryption.backend = {{ .Values.encryption.backend | quote }}

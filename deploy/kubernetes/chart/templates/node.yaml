@@ -26,6 +26,15 @@ spec:
         # Changed settings need new pods.
         clustermesh.io/settings: {{ .Values.node.config | quote }}
         clustermesh.io/encryption: {{ .Values.encryption.interCluster | quote }}
+        {{- if eq (toString .Values.encryption.withinCluster) "true" "false" }}
+        clustermesh.io/encryption-within-cluster: {{ .Values.encryption.withinCluster | quote }}
+        {{- end }}
+        {{- if eq (toString .Values.encryption.strict) "true" "false" }}
+        clustermesh.io/encryption-strict: {{ .Values.encryption.strict | quote }}
+        {{- end }}
+        {{- if eq (toString .Values.encryption.nodes) "true" "false" }}
+        clustermesh.io/encryption-nodes: {{ .Values.encryption.nodes | quote }}
+        {{- end }}
         {{- if .Values.encryption.backend }}
         clustermesh.io/encryption-backend: {{ .Values.encryption.backend | quote }}
         {{- end }}

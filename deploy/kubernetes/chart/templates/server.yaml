@@ -31,6 +31,15 @@ spec:
         # The server hands them to machines that join.
         clustermesh.io/machine-settings: {{ .Values.node.config | quote }}
         clustermesh.io/machine-encryption: {{ .Values.encryption.interCluster | quote }}
+        {{- if eq (toString .Values.encryption.withinCluster) "true" "false" }}
+        clustermesh.io/machine-encryption-within-cluster: {{ .Values.encryption.withinCluster | quote }}
+        {{- end }}
+        {{- if eq (toString .Values.encryption.strict) "true" "false" }}
+        clustermesh.io/machine-encryption-strict: {{ .Values.encryption.strict | quote }}
+        {{- end }}
+        {{- if eq (toString .Values.encryption.nodes) "true" "false" }}
+        clustermesh.io/machine-encryption-nodes: {{ .Values.encryption.nodes | quote }}
+        {{- end }}
         clustermesh.io/machine-routing: {{ .Values.node.routing | quote }}
         {{- end }}
     spec:

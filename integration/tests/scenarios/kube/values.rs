@@ -48,10 +48,7 @@ async fn settings_that_a_program_would_refuse_make_no_manifest() {
             r#"peers={"west":{"clusterID":1,"podCIDRs":["10.2.0.0/16"],"endpoints":["https://a:1"]}}"#,
             "peers.west: main and west both have the id 1",
         ),
-        (
-            "cni.chaining=true node.config=host_firewall=true",
-            "host_firewall",
-        ),
+        ("cni.chaining=true node.config=masquerade='on'", "masquerad"),
     ] {
         let mut command = Command::new(&program);
         command
@@ -108,6 +105,14 @@ async fn an_upgrade_never_changes_between_agents_and_connectors() {
     assert_upgrade(&connectors, off, "clustermesh uninstall").await;
     // An uninstallation has left only the record.
     assert_upgrade(&[], on, "").await;
+}
+
+#[tokio::test]
+async fn an_upgrade_that_omits_a_protection_is_refused() {
+    let running = [("node.toml", "[encryption]\nmode = 'all'")];
+    assert_upgrade(&running, "node.config=mtu=1400", "encryption.withinCluster").await;
+    assert_upgrade(&running, "encryption.withinCluster=true", "").await;
+    assert_upgrade(&running, "encryption.withinCluster=false", "").await;
 }
 
 /// Runs the hook's check against these keys of the running ConfigMaps. An empty `refusal` expects success.

@@ -37,12 +37,13 @@ STATES = [
     BASE,
     f"""{BASE} entryPoint.udp=true entryPoint.annotations.team=net resourceQuota=false upgradeCheck=false configureCoreDNS=false
     prometheus.enabled=true prometheus.serviceMonitor.enabled=true prometheus.rules.enabled=true kubeProxyReplacement=true
-    bpf.lbModeAnnotation=true ciliumCRDs=true clustermesh.policyDefaultLocalCluster=true proxy.enabled=true proxy.keepPaths=true
+    bpf.lbModeAnnotation=true ciliumCRDs=true clustermesh.policyDefaultLocalCluster=false proxy.enabled=true proxy.keepPaths=true
     gateway.enabled=true loadBalancer.requireClass=true nat46x64Gateway.enabled=true nat46x64Gateway.dns64=true bgp.enabled=true
-    machines.enabled=true node.egressPoliciesForNode=true node.standbyResolver=true node.removeCNI=true spiffe.enabled=true
+    machines.enabled=true node.egressPoliciesForNode=false node.standbyResolver=true node.removeCNI=true spiffe.enabled=true
     spiffe.csiDriverImage=a spiffe.csiRegistrarImage=b runtime.enabled=true runtime.exportFile=true runtime.exportStdout=true
     ui.enabled=true encryption.backend=kernel server.replicas=3 securityContextConstraints=privileged podLabels.team=net
     podAnnotations.team=net logLevel=debug roster.joinSecret=invitation kubernetes.host=192.0.2.1""",
+    "encryption.withinCluster=true encryption.strict=true encryption.nodes=true",
     "entryPoint.type=NodePort cni.chaining=true cni.calico=true encryption.forwarder=false uninstall=true",
     "connector.enabled=true connector.tun=true",
     "cloud.provider=gcp encryption.interCluster=false",
