@@ -73,6 +73,8 @@ pub struct Exports {
     pub refused: BTreeSet<Target>,
     /// The hosts within this cluster's pod networks, and whether a pod has that address.
     pub among_pods: BTreeMap<IpAddr, bool>,
+    /// The pod CIDRs of this cluster's nodes.
+    pub own_pods: Vec<IpNetwork>,
 }
 
 impl Exports {
@@ -118,10 +120,11 @@ impl Exports {
 
     /// `None` if there is nothing to forward. The masquerade table gives these connections the node's address.
     ///
-    /// `own_pods` get no DNAT, because their egress policies may allow their own node and deny the host.
+    /// This cluster's pods get no DNAT, because their egress policies may allow nodes and deny the host. `local_pods` are this node's.
     /// Pods of another CNI plugin never come by our devices.
     #[must_use]
-    pub fn table(&self, id: TableId, own_pods: &[IpNetwork]) -> Option<Table> {
+    pub fn table(&self, id: TableId, local_pods: &[IpNetwork]) -> Option<Table> {
+        let own_pods = BTreeSet::from_iter(self.own_pods.iter().chain(local_pods).copied());
         let ports = self.forwarded.iter().map(|(at, host)| {
             let protocol = if at.protocol == PROTOCOL_UDP {
                 Udp

@@ -250,6 +250,10 @@ async fn exports(lab: &mut Lab, has_vm: bool) -> Result<()> {
         let [member, stranger] = [0, 3].map(|place| b.node(place).traffic_command());
         only_members_reach(a.node(0), &hosts[0], member, stranger).await?;
     }
+    // The exporting cluster's pods would evade their egress policies by another node's port.
+    if !lab.config().same_pod_range {
+        only_members_reach(a.node(1), &hosts[0], b.node(0).traffic_command(), near()).await?;
+    }
     the_policy_opens_one_service(lab, &pod, &hosts[..1], nodes).await?;
     until_served(far, &there, hosts, nodes).await?;
     let machine = Machine::boot(b.node(2), "vm").await?;

@@ -43,9 +43,12 @@ impl Model {
                 .mesh
                 .extend(record.pod_cidrs.iter().chain(&record.pod_networks).copied());
         }
-        let mut pod_networks = BTreeSet::<IpNetwork>::new();
+        let (mut pod_networks, mut own_pods) = (BTreeSet::<IpNetwork>::new(), Vec::new());
         for (name, node) in self.nodes.of(OWN) {
             pod_networks.extend(&node.record.pod_networks);
+            if node.record.machine_key.is_none() {
+                own_pods.extend(&node.record.pod_cidrs);
+            }
             if name != own && !dead.contains(cluster, name) {
                 nodes.others.push((name, &node.record));
             }
@@ -67,6 +70,7 @@ impl Model {
             .extend(claimed.map(|(address, _)| IpNetwork::from(*address)));
         Exports {
             among_pods,
+            own_pods,
             ..Exports::new(services(), &nodes)
         }
     }
