@@ -33,9 +33,12 @@ use mesh::Mesh;
 
 #[derive(Debug, Args)]
 pub struct UiArgs {
-    /// Address of the page; every user of this machine can open it
+    /// Address of the page
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9968", value_parser = parse_loopback)]
     pub listen: SocketAddr,
+    /// Serve the page without a secret in its path, so that every user of this machine can open it
+    #[arg(long)]
+    pub no_token: bool,
     /// Port on which the agents listen: `hubble.port` in their configuration
     #[arg(long, value_name = "PORT", default_value_t = 4_244)]
     pub agent_port: u16,
@@ -54,7 +57,7 @@ fn parse_loopback(text: &str) -> Result<SocketAddr, String> {
         Ok(address)
     } else {
         Err(
-            "it is not a loopback address, and the page asks nobody for a password; from another machine use \
+            "it is not a loopback address, and the page has no TLS; from another machine use \
              `ssh -L 9968:127.0.0.1:9968`"
                 .to_owned(),
         )
@@ -69,7 +72,12 @@ pub async fn run(global: &GlobalArgs, args: &UiArgs) -> Result<()> {
             args.listen
         )
     })?;
-    let url = format!("http://{}/", listener.local_addr()?);
+    // A cookie would also go to other users' servers on this host, because cookies know no ports.
+    let root = match args.no_token {
+        true => String::new(),
+        false => format!("/{}", hex::encode(rand::random::<[u8; 16]>())),
+    };
+    let url = format!("http://{}{root}/", listener.local_addr()?);
     match global.output {
         Output::Json => output::json(&json!({ "url": url }))?,
         Output::Table => output::print(&format!("Open {url} in a browser; Ctrl-C ends it.\n"))?,
@@ -78,7 +86,7 @@ pub async fn run(global: &GlobalArgs, args: &UiArgs) -> Result<()> {
     let tasks = LocalSet::new();
     // The page is ready without the server, because it explains that outage.
     tokio::select! {
-        _ = tasks.run_until(page::serve(listener, mesh)) => Ok(()),
+        _ = tasks.run_until(page::serve(listener, root.into(), mesh)) => Ok(()),
         failed = readiness::serve(args.ready_socket.clone(), Startup::new()) => Ok(failed?),
     }
 }

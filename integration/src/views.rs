@@ -191,7 +191,7 @@ impl Operator<'_> {
     /// # Errors
     /// When one does not answer.
     pub async fn views(&self) -> Result<Views> {
-        let mut ui = (self.cli)("ui")?;
+        let mut ui = (self.cli)("ui --no-token")?;
         let mut ui = ui.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let answers = tokio::try_join!(
             self.ask("troubleshoot -o json"),

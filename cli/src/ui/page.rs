@@ -47,18 +47,18 @@ pub trait Source {
     fn ask(&self, question: Question) -> impl Future<Output = Result<Value, String>>;
 }
 
-/// Serves the page for ever.
-pub async fn serve<S: Source + 'static>(listener: TcpListener, source: Rc<S>) {
+/// Serves the page for ever, below the secret path `root`.
+pub async fn serve<S: Source + 'static>(listener: TcpListener, root: Rc<str>, source: Rc<S>) {
     let listener = Listener::queueing("the page's port", listener, CONNECTIONS_MAX);
     loop {
         let (stream, _, slot) = listener.accept().await;
-        let source = Rc::clone(&source);
+        let (root, source) = (Rc::clone(&root), Rc::clone(&source));
         spawn_local(async move {
             let service = service_fn(move |request: Request<Incoming>| {
-                let source = Rc::clone(&source);
+                let (root, source) = (Rc::clone(&root), Rc::clone(&source));
                 async move {
                     let (method, uri) = (request.method(), request.uri());
-                    Ok::<_, !>(answer(&*source, method, uri, request.headers()).await)
+                    Ok::<_, !>(answer(&*source, &root, method, uri, request.headers()).await)
                 }
             });
             let connection = http1::Builder::new()
@@ -74,6 +74,7 @@ pub async fn serve<S: Source + 'static>(listener: TcpListener, source: Rc<S>) {
 
 async fn answer<S: Source>(
     source: &S,
+    root: &str,
     method: &Method,
     uri: &Uri,
     headers: &HeaderMap,
@@ -85,10 +86,14 @@ async fn answer<S: Source>(
         let reason = "this page changes nothing: only GET\n";
         return response(StatusCode::METHOD_NOT_ALLOWED, TEXT, reason);
     }
-    if let Some((kind, content)) = file(uri.path()) {
+    let Some(path) = uri.path().strip_prefix(root) else {
+        let reason = "open the whole address that `clustermesh ui` has printed\n";
+        return response(StatusCode::FORBIDDEN, TEXT, reason);
+    };
+    if let Some((kind, content)) = file(path) {
         return response(StatusCode::OK, kind, content);
     }
-    let question = match Question::parse(uri.path(), uri.query().unwrap_or_default()) {
+    let question = match Question::parse(path, uri.query().unwrap_or_default()) {
         Ok(Some(question)) => question,
         Ok(None) => return response(StatusCode::NOT_FOUND, TEXT, "not found\n"),
         Err(reason) => return failure(StatusCode::BAD_REQUEST, &reason),
@@ -210,6 +215,10 @@ mod tests {
 
     /// Sends a request as it stands to a page of its own, and returns the whole answer.
     async fn exchange(head: &str) -> String {
+        exchange_below("", head).await
+    }
+
+    async fn exchange_below(root: &str, head: &str) -> String {
         let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let listener = TcpListener::bind(any).await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -222,7 +231,7 @@ mod tests {
             answer
         };
         let page = LocalSet::new();
-        page.spawn_local(serve(listener, Rc::new(Shop)));
+        page.spawn_local(serve(listener, root.into(), Rc::new(Shop)));
         page.run_until(asking).await
     }
 
@@ -295,6 +304,24 @@ mod tests {
                 let is_right = answer.starts_with(&format!("HTTP/1.1 {status} "));
                 assert!(is_right, "{path}, {lines}: {answer}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn other_users_of_the_machine_get_nothing() {
+        for (path, status) in [
+            ("/secret/", 200),
+            ("/secret/api/mesh", 200),
+            ("/", 403),
+            ("/api/mesh", 403),
+            ("/secre/api/mesh", 403),
+        ] {
+            let head = format!("GET {path} HTTP/1.1\r\nHost: localhost");
+            let answer = exchange_below("/secret", &head).await;
+            assert!(
+                answer.starts_with(&format!("HTTP/1.1 {status} ")),
+                "{answer}"
+            );
         }
     }
 

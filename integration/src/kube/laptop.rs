@@ -311,7 +311,7 @@ async fn follow(laptop: &Laptop, cluster: &KubeCluster) -> Result<[Process; 2]> 
         "flows",
         &format!("flows --follow --from {NAMESPACE}/client"),
     )?;
-    let page = start("ui", "ui")?;
+    let page = start("ui", "ui --no-token")?;
     until_flow_after(cluster, &flows, "").await?;
     laptop.until_page_answers().await?;
     Ok([flows, page])

@@ -50,7 +50,7 @@ async function ask(path) {
 }
 
 function askService(name) {
-  return ask(`/api/service?${new URLSearchParams({ name })}`).catch((error) => ({ error: error.message }));
+  return ask(`api/service?${new URLSearchParams({ name })}`).catch((error) => ({ error: error.message }));
 }
 
 // Clusters and nodes
@@ -170,7 +170,7 @@ async function updatePairs() {
   }
   const cluster = paired.value;
   const unknown = (error) => ({ summary: `unknown: ${error.message}`, rows: [] });
-  const answer = await ask(`/api/pairs?${new URLSearchParams({ cluster })}`).catch(unknown);
+  const answer = await ask(`api/pairs?${new URLSearchParams({ cluster })}`).catch(unknown);
   if (!paused && cluster === paired.value) {
     showPairs(answer);
   }
@@ -403,7 +403,7 @@ const query = () => new URLSearchParams(new FormData(wanted)).toString();
 async function updateFlows() {
   const now = query();
   try {
-    const answer = await ask(`/api/flows?${now}`);
+    const answer = await ask(`api/flows?${now}`);
     if (paused || now !== query()) {
       return;
     }
@@ -433,7 +433,7 @@ async function showProcesses(event) {
   say('process-note', 'Asking the nodes…');
   byId('process-rows').replaceChildren();
   try {
-    const { processes, incomplete, silent } = await ask(`/api/processes?${new URLSearchParams(new FormData(event.target))}`);
+    const { processes, incomplete, silent } = await ask(`api/processes?${new URLSearchParams(new FormData(event.target))}`);
     byId('process-rows').replaceChildren(...processes.map(processRow));
     const parts = [
       processes.length ? `As of ${clock(new Date())}.` : 'No node reports a process of this workload.',
@@ -477,7 +477,7 @@ let recalled = new URLSearchParams(new FormData(byId('recalled')));
 
 async function updateHistory() {
   try {
-    const { entries, gaps, more, stale } = await ask(`/api/history?${recalled}`);
+    const { entries, gaps, more, stale } = await ask(`api/history?${recalled}`);
     if (paused) {
       return;
     }
@@ -500,7 +500,7 @@ async function updateHistory() {
 
 async function updateMesh() {
   try {
-    const answer = await ask('/api/mesh');
+    const answer = await ask('api/mesh');
     if (paused) {
       return;
     }

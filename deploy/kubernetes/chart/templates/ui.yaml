@@ -116,7 +116,7 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh, ui]
-          args: [--ready-socket=/run/clustermesh-ui/ready.sock]
+          args: [--no-token, --ready-socket=/run/clustermesh-ui/ready.sock]
           readinessProbe:
             exec: {command: [clustermesh-kubernetes, check-ready, /run/clustermesh-ui/ready.sock]}
             periodSeconds: 10

@@ -5,7 +5,7 @@ use std::path::Path;
 use clustermesh_integration::lab::host::{command_in, run};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
-use clustermesh_integration::scenario::{NAMESPACE, workload};
+use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 
 const SERVICES: usize = 200;
@@ -51,12 +51,18 @@ async fn three_clusters_two_hundred_services_and_two_thousand_flows_a_second() {
     let sender = client.start("spread", &spread).await.unwrap();
 
     let mut command = cluster.cli(&["ui"]).unwrap();
-    let page = Process::start("clustermesh ui", &mut command, &lab.folder().join("ui.log"));
-    let page = page.unwrap();
+    let log = lab.folder().join("ui.log");
+    let page = Process::start("clustermesh ui", &mut command, &log).unwrap();
+    let url = until("the page's address", || async {
+        let printed = std::fs::read_to_string(&log)?;
+        let url = printed.split(' ').find(|word| word.starts_with("http://"));
+        Ok(url.map(str::to_owned))
+    });
+    let url = url.await.unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR"));
     let browser = source.join("ui/browser.py");
     let mut browser = command_in(cluster.router_netns(), None, &browser);
-    browser.args(["--busy", "--url", "http://127.0.0.1:9968/"]);
+    browser.args(["--busy", "--url", &url]);
     if let Some(folder) = std::env::var_os("SCREENSHOTS") {
         browser.arg("--screenshots").arg(folder);
     }

@@ -136,7 +136,7 @@ async fn events_have_their_context_after_a_restart_and_a_learned_policy_allows_w
 
     let _page = Process::start(
         "ui",
-        &mut cluster.cli(&["ui"])?,
+        &mut cluster.cli(&["ui", "--no-token"])?,
         &lab.folder().join("ui.log"),
     )?;
     let tree = until("the page's process tree", || async {

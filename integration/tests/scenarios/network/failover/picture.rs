@@ -81,7 +81,11 @@ async fn run_stages(uses_browser: bool) -> Result<()> {
     vm.paste(east.run_cli(&token).await?.trim()).await?;
     let backend = vm.serve(PORT)?;
     let log = world.lab.folder().join("ui.log");
-    let page = Process::start("clustermesh ui", &mut east.cli(&["ui"])?, &log)?;
+    let page = Process::start(
+        "clustermesh ui",
+        &mut east.cli(&["ui", "--no-token"])?,
+        &log,
+    )?;
 
     until_answer(east, "mesh", |mesh| {
         let is_healthy = |place: &&Value| {
