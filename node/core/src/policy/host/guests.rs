@@ -99,7 +99,11 @@ fn for_guests(host: &Host<'_>) -> Vec<Rule> {
         all.push(machines.ports(&[Tcp], Destination, host.server_ports));
         // Behind NAT64, no set has the address of a node that probes.
         let translated = host.translated.iter().filter(|of| Ip::of(of.ip()) == ip);
-        all.extend(translated.map(|of| Rule::new().address(Source, *of).icmp(ip, &[ping])));
+        for from in translated.map(|of| Rule::new().address(Source, *of)) {
+            // Nor does a set have this cluster's clients of a Service.
+            all.extend(at(from.clone(), &traffic.local_ports));
+            all.push(from.icmp(ip, &[ping]));
+        }
     }
     all
 }
