@@ -29,6 +29,8 @@ const SELECTED: &str = "network policies select this machine, and its kernel ref
 /// Fault of a host policy that would restrict a chained node.
 const BEHIND_PLUGIN: &str = "it restricts this node, whose traffic within the cluster belongs to another CNI plugin. Use that plugin's \
      host policies, and keep only allow rules with enableDefaultDeny: false";
+/// The same for a connector.
+const IN_CONNECTOR: &str = "it selects this connector, which is a pod and no host. Narrow its nodeSelector, and restrict the pod by a NetworkPolicy";
 /// The object of a condition that concerns all network policies of this node.
 const ALL_POLICIES: &str = "network policies";
 /// A server of 0.3.0 refuses the objects of each name that a connected agent does not report.
@@ -74,12 +76,14 @@ impl PolicyFeature {
             .snapshot()
             .filter(|now| !now.policies().is_empty())
         {
-            if config.chaining.enabled {
+            let obstacle = (config.chaining.enabled.then_some(BEHIND_PLUGIN))
+                .or_else(|| now.is_connector().then_some(IN_CONNECTOR));
+            if let Some(obstacle) = obstacle {
                 for policy in now
                     .policies()
                     .restricting_node(&config.cluster, &config.node)
                 {
-                    unenforced(policy.to_string(), BEHIND_PLUGIN);
+                    unenforced(policy.to_string(), obstacle);
                 }
             }
             let lacking = super::lack_of_hosts(&self.lock().lacking_hosts);

@@ -276,6 +276,27 @@ async fn a_connector_heeds_the_mtu_of_its_route() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_connector_reports_a_host_policy_that_selects_it() {
+    let mut lab = bare_clusters(1, false).await;
+    lab.cluster_mut(0).open_enrolment().await.unwrap();
+    let a = lab.cluster(0);
+    let connector = Connector::start(a, 0).await;
+    let policy = "{apiVersion: cilium.io/v2, kind: CiliumClusterwideNetworkPolicy, metadata: {name: closed-hosts},
+        spec: {nodeSelector: {}, ingress: [{fromEntities: [cluster]}]}}";
+    a.apply(policy).await.unwrap();
+    until("the status names the policy", || async {
+        let said = String::from_utf8(a.try_cli(&["status"]).await?.stdout)?;
+        let is_named = said.contains("closed-hosts") && said.contains("selects this connector");
+        anyhow::ensure!(is_named, "{said}");
+        Ok(Some(()))
+    })
+    .await
+    .unwrap();
+    drop(connector);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_connector_resets_the_connections_of_an_import_to_a_dead_node() {
     let mut lab = bare_clusters(2, false).await;
     lab.cluster_mut(0).open_enrolment().await.unwrap();
