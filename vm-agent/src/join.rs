@@ -4,8 +4,10 @@ mod edits;
 mod member;
 mod patience;
 
+use std::ffi::OsString;
 use std::fs;
 use std::io::Read as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -98,6 +100,28 @@ fn parse_sha256(text: &str) -> Result<Sha256, String> {
     hex::decode_to_slice(digits, &mut hash)
         .map_err(|_| "give the 64 digits that `clustermesh vm pending` shows")?;
     Ok(Sha256(hash))
+}
+
+/// Every user of a machine can read a process's arguments. If the token is among them, this starts the program again with the token
+/// in its environment, before a join that may take minutes.
+///
+/// # Errors
+/// The program cannot be started.
+pub fn hide_token(args: &JoinArgs) -> anyhow::Result<()> {
+    let is_token = |word: &OsString| {
+        word.to_str()
+            .is_some_and(|word| word.parse::<JoinToken>().is_ok())
+    };
+    let (tokens, others): (Vec<_>, Vec<_>) = std::env::args_os().skip(1).partition(is_token);
+    let Some(token) = tokens.first().filter(|_| args.token.is_some()) else {
+        return Ok(());
+    };
+    let mut again = std::process::Command::new(std::env::current_exe()?);
+    let error = again
+        .args(others)
+        .env(service::TOKEN_VARIABLE, token)
+        .exec();
+    Err(error).context("cannot start this program again without the token among its arguments")
 }
 
 /// The proof, and the authority of the server that may see it.

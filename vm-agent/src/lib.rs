@@ -120,6 +120,11 @@ pub fn main() -> ExitCode {
     {
         return failed(&error);
     }
+    if let Command::Join(join) = &arguments.command
+        && let Err(error) = join::hide_token(join)
+    {
+        return failed(&error);
+    }
     notify::store::claim();
     if matches!(arguments.command, Command::Guard) {
         // The file may have keys that only an upgraded agent knows.
