@@ -136,6 +136,7 @@ pub fn init(dir: &Path, force: bool) -> Result<bool> {
     }
     let ca = Authority::create("clustermesh development CA", SystemTime::now())?;
     files::write(dir, CA_NAME, &ca.certificate, &ca.key)?;
+    files::write_roots(dir, &ca.certificate)?;
     Ok(true)
 }
 
@@ -143,7 +144,11 @@ pub fn init(dir: &Path, force: bool) -> Result<bool> {
 pub fn issue(args: &IssueArgs) -> Result<bool> {
     check_cluster_name(&args.cluster).context("--cluster")?;
     check_dns_subdomain(&args.name)?;
-    ensure!(args.name != CA_NAME, "{CA_NAME:?} is the CA's own name");
+    ensure!(
+        ![CA_NAME, "ca-roots"].contains(&&*args.name),
+        "{:?} is the CA's own name",
+        args.name
+    );
     ensure!(
         args.role != Role::Server || !args.sans.is_empty(),
         "a server needs --san with the host names and addresses that clients use"

@@ -12,7 +12,7 @@ use crate::CaError;
 
 const CERTIFICATE: &str = "CERTIFICATE";
 const CRL: &str = "X509 CRL";
-/// TLS libraries skip this label. Under the usual one, a cross-certificate would keep its CA trusted after the next rotation.
+/// Most TLS libraries skip this label. Under the usual one, a cross-certificate would keep its CA trusted after the next rotation.
 const CROSS: &str = "CLUSTERMESH CROSS CERTIFICATE";
 const FORMER: &str = "CLUSTERMESH FORMER CA";
 /// An absent member can miss so many rotations. rustls verifies at most six intermediate CAs.
@@ -115,7 +115,16 @@ pub struct Bundle {
     crls: Vec<Vec<u8>>,
 }
 
+/// The name of a file with [`Bundle::roots`], beside the CA file.
+pub const ROOTS_FILE: &str = "ca-roots.crt";
+
 impl Bundle {
+    /// The trusted CAs alone, in PEM, for other programs. etcd's client takes every block of a file for a trusted certificate.
+    #[must_use]
+    pub fn roots(&self) -> String {
+        self.authorities.iter().map(Certificate::pem).collect()
+    }
+
     /// Reads PEM, and skips blocks of other kinds.
     ///
     /// # Errors

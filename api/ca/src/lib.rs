@@ -18,7 +18,7 @@ use rcgen::{
     KeyUsagePurpose, PublicKeyData, RevokedCertParams,
 };
 
-pub use bundle::{Bundle, Certificate};
+pub use bundle::{Bundle, Certificate, ROOTS_FILE};
 pub use chain::{ChainError, WorkloadAuthority};
 pub use jwt::{JwtKeyError, JwtSigner};
 pub use profile::{Profile, Subject};

@@ -65,6 +65,16 @@ pub fn write_certificate(dir: &Path, name: &str, certificate_pem: &str) -> Resul
     write_file(&certificate, certificate_pem, CERTIFICATE_MODE)
 }
 
+/// Writes the file that other programs get instead of the CA's.
+pub fn write_roots(dir: &Path, ca_pem: &str) -> Result<()> {
+    let roots = clustermesh_ca::Bundle::parse(ca_pem)?.roots();
+    write_file(
+        &dir.join(clustermesh_ca::ROOTS_FILE),
+        &roots,
+        CERTIFICATE_MODE,
+    )
+}
+
 /// A reader sees the old file or the new one, and a key is at no moment readable for others.
 fn write_file(path: &Path, text: &str, mode: u32) -> Result<()> {
     install(path, text.as_bytes(), mode).with_context(|| format!("cannot write {}", path.display()))

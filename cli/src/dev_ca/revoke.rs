@@ -29,6 +29,7 @@ pub fn revoke(dir: &Path, certificate: &Path) -> Result<bool> {
         return Ok(false);
     }
     let list = authority.revoke(found.raw_serial(), SystemTime::now())?;
+    files::write_roots(dir, &ca_pem)?;
     files::write_certificate(dir, CA_NAME, &format!("{ca_pem}{list}"))?;
     Ok(true)
 }

@@ -118,7 +118,7 @@ fn keys_are_for_their_owner_only() {
         );
     }
     let files = fs::read_dir(dir).unwrap().count();
-    assert_eq!(files, 4, "no temporary file is left");
+    assert_eq!(files, 5, "no temporary file is left");
 }
 
 #[test]

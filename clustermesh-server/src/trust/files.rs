@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_ca::{Authority, Bundle, Certificate, Pair};
+use clustermesh_ca::{Authority, Bundle, Certificate, Pair, ROOTS_FILE};
 use clustermesh_client::trust::{check_replaceable, read, replace, replace_certificate};
 use clustermesh_mesh::trust::{Orders, Rotation, Seen, Skip, Stage};
 use clustermesh_process::tick::{coming_tick, tick};
@@ -210,6 +210,16 @@ impl Files {
             "{} has no CA",
             trusted.display()
         );
+        let roots = trusted.with_file_name(ROOTS_FILE);
+        // Only a server that can rotate the CA changes the roots. Other programs' needs must not stop a revocation here.
+        if self.signing.is_some()
+            && check_replaceable(trusted).is_ok()
+            && read(&roots).ok() != Some(bundle.roots())
+            && let Err(error) =
+                clustermesh_process::files::install(&roots, bundle.roots().as_bytes(), 0o644)
+        {
+            warn!(%error, file = %roots.display(), "cannot write the trusted CAs for other programs");
+        }
         let held = self.view();
         let loaded = self
             .signing
