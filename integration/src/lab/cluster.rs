@@ -55,6 +55,7 @@ pub struct Peer {
     name: String,
     id: u8,
     endpoints: Vec<String>,
+    pki: PathBuf,
 }
 
 impl Cluster {
@@ -81,7 +82,7 @@ impl Cluster {
             ],
         )
         .await?;
-        let pki = match lab.config().separate {
+        let pki = match lab.config().separate || lab.config().own_authorities {
             true => folder.join("pki"),
             false => lab.folder().join("pki"),
         };
@@ -209,6 +210,7 @@ impl Cluster {
 
     pub(super) fn as_peer(&self) -> Peer {
         Peer {
+            pki: self.pki.clone(),
             name: self.name.clone(),
             id: self.id,
             endpoints: self.endpoints(),
@@ -231,6 +233,19 @@ impl Cluster {
         self.issue(&authority, "peer", "remote", &[]).await?;
         for node in &self.nodes {
             self.issue(&authority, "node", node.name(), &[]).await?;
+        }
+        Ok(())
+    }
+
+    /// Gets the files with which this cluster reads those peers that have another CA.
+    pub(super) async fn issue_for_peers(&self, all: &[Peer]) -> Result<()> {
+        for peer in all.iter().filter(|peer| peer.pki != self.pki) {
+            let authority = peer.pki.to_str().context("folder name")?;
+            self.issue(authority, "peer", "remote", &[]).await?;
+            std::fs::copy(
+                peer.pki.join("ca.crt"),
+                peer.pki.join(&self.name).join("ca.crt"),
+            )?;
         }
         Ok(())
     }
@@ -406,13 +421,18 @@ key = "{pki}/{name}/{certificate}.key"
             ""
         };
         for peer in all.iter().filter(|peer| peer.id != id) {
+            let pki = peer.pki.display();
+            let ca = match peer.pki == self.pki {
+                true => String::new(),
+                false => format!("ca = \"{pki}/{name}/ca.crt\"\n"),
+            };
             write!(
                 config,
                 r#"
 [[peers]]
 name = "{peer_name}"
 endpoints = {endpoints:?}
-{overlap}cert = "{pki}/{name}/remote.crt"
+{overlap}{ca}cert = "{pki}/{name}/remote.crt"
 key = "{pki}/{name}/remote.key"
 "#,
                 peer_name = peer.name,

@@ -91,6 +91,8 @@ pub struct LabConfig {
     pub selects_all_clusters: bool,
     /// Whether each cluster has a CA of its own, and begins without peers. Otherwise all share one CA, and are peers.
     pub separate: bool,
+    /// Each cluster has its own CA, although they are peers. A roster needs that.
+    pub own_authorities: bool,
     /// Whether the kernel programs of egress gateways translate in place of netfilter.
     pub fast_egress: bool,
     /// Folder of the binaries under test.
@@ -117,6 +119,7 @@ impl LabConfig {
             same_pod_range: false,
             selects_all_clusters: false,
             separate: false,
+            own_authorities: false,
             fast_egress: true,
             binaries: binaries_folder()?,
         })
@@ -260,6 +263,7 @@ impl Lab {
             cluster.issue_certificates().await?;
         }
         for cluster in &mut self.clusters {
+            cluster.issue_for_peers(&all).await?;
             cluster.start_server(&all).await?;
         }
         for cluster in &mut self.clusters {

@@ -250,6 +250,7 @@ async fn connections_outlive_a_ca_rotation_and_the_first_founder() -> Result<()>
 async fn a_connected_mesh_adopts_a_roster_under_traffic() -> Result<()> {
     let config = LabConfig {
         clusters: ["a", "b", "c"].map(String::from).into(),
+        own_authorities: true,
         ..behind_nat::config(1)?
     };
     Lab::within(config, async |lab| {

@@ -7,7 +7,7 @@ use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::machine::Machine;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
-use clustermesh_integration::lab::{Lab, binaries_folder};
+use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
 use clustermesh_integration::promise;
 use clustermesh_integration::scenario::encrypted::{
     PORT, Streams, longest_echo_ms, pods, server_of, until_first_reaches_all,
@@ -28,7 +28,11 @@ const PAUSE_MS_MAX: u64 = 5_000;
 #[tokio::test(flavor = "multi_thread")]
 async fn no_connection_to_a_relayed_peer_or_a_vm_breaks() -> Result<()> {
     let today = binaries_folder()?;
-    let (earlier, config) = earlier_config(behind_nat::config(1)?).await;
+    let (earlier, config) = earlier_config(LabConfig {
+        own_authorities: true,
+        ..behind_nat::config(1)?
+    })
+    .await;
     Lab::within(config, async |lab| {
         let entry = entry_point(lab.cluster(0));
         let keys = format!("listen_entry = '0.0.0.0:{}'\n", entry.port());
