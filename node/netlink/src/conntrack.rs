@@ -141,6 +141,26 @@ pub fn translations() -> Result<Vec<Translation>, NetlinkError> {
     Ok(found)
 }
 
+/// Gives `note` the protocol and the ends of each flow, once as its client sees them and once as its server does.
+///
+/// The own end comes first, and the last argument is true for the client.
+///
+/// # Errors
+/// The kernel does not list them.
+pub fn each_flow_end(mut note: impl FnMut(u8, [SocketAddr; 2], bool)) -> Result<(), NetlinkError> {
+    let listed = list(|message| {
+        let all = message.get(NETFILTER_BYTES..).unwrap_or_default();
+        for (kind, is_client) in [(TUPLE, true), (REPLY_TUPLE, false)] {
+            if let Some((own, other, protocol)) = find(all, kind).and_then(tuple) {
+                note(protocol, [own, other], is_client);
+            }
+        }
+    });
+    listed
+        .map(drop)
+        .map_err(|error| NetlinkError::other("list conntrack entries", error))
+}
+
 /// Makes the kernel forget the connections that `is_over` chooses. Their next packets pass the NAT rules again.
 ///
 /// # Errors
@@ -285,6 +305,14 @@ mod tests {
                 assert_eq!(one.seen_as.ip(), "198.51.100.7".parse::<IpAddr>().unwrap());
                 assert!(!one.is_over);
             }
+            let mut ends = Vec::new();
+            each_flow_end(|_, [own, other], is_client| {
+                ends.push((own, other.ip().to_string(), is_client))
+            })
+            .unwrap();
+            let server = "127.0.0.9:53".parse().unwrap();
+            assert!(ends.contains(&(socket.local_addr().unwrap(), "127.0.0.9".into(), true)));
+            assert!(ends.contains(&(server, "198.51.100.7".into(), false)));
             let forget = |ip: &str| {
                 forget_connections(|found| found.seen_as == ip.parse().ok()).unwrap();
             };

@@ -30,8 +30,8 @@ use std::io;
 pub use activity::HostActivity;
 pub use changes::{address_changes, changes, changes_by_others};
 pub use conntrack::{
-    Original, Originals, Tracked, Translation, Translations, UdpFlows, forget_connections,
-    put_translations, translations,
+    Original, Originals, Tracked, Translation, Translations, UdpFlows, each_flow_end,
+    forget_connections, put_translations, translations,
 };
 pub use floating::{
     HeldAddress, add_floating, add_floating_at, announce_floating, drop_address, drop_floating,

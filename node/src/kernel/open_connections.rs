@@ -1,7 +1,9 @@
-//! Tells conntrack who began a chained pod's TCP connections. Otherwise its policies would take a server's next packet for a request.
+//! Tells conntrack who began a chained pod's connections. Otherwise its policies would take a server's next packet for a request.
 //!
 //! The programs have no entry of a connection from before the pod's adoption, or of one that has taken their fast path.
 
+use std::collections::HashSet;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,7 +21,7 @@ use super::settings::{FastPathPause, SettingsMap};
 use crate::base::state::StoredEndpoint;
 use crate::base::threads;
 use crate::netlink;
-use crate::netlink::sock_diag::{SocketTable, TCP, TcpConnection};
+use crate::netlink::sock_diag::{SocketTable, TCP, TcpConnection, UDP};
 
 /// Prepares the pods that are `is_affected` for their policies. Hold the result until those apply: meanwhile the programs note new
 /// connections themselves.
@@ -32,12 +34,34 @@ pub fn prepare_for_policies(
     let pause = settings.pause_fast_path()?;
     // After the pause has begun: a pod that still lacks its new identity here has a pause of its own.
     let pods = pods.borrow().clone();
-    for pod in pods.iter() {
-        if pod.is_chained && is_affected(pod) {
-            note(maps, &pod.workload(), &pod.netns);
-        }
+    let affected = Vec::from_iter(pods.iter().filter(|pod| pod.is_chained && is_affected(pod)));
+    let addresses = HashSet::from_iter(
+        affected
+            .iter()
+            .flat_map(|pod| pod.addresses.iter().copied()),
+    );
+    if !addresses.is_empty()
+        && let Err(error) = threads::blocking(|| write_tracked(maps, &addresses))
+    {
+        warn!(
+            "cannot list the host's conntrack entries; the pods' sockets tell who began their connections: {error:#}"
+        );
+    }
+    for pod in affected {
+        note(maps, &pod.workload(), &pod.netns);
     }
     Ok(pause)
+}
+
+/// The fast path leads through the host's conntrack. Unlike a pod's sockets, that knows UDP and sandboxes, and the pod cannot deceive it.
+fn write_tracked(maps: &Maps, pods: &HashSet<IpAddr>) -> anyhow::Result<()> {
+    let mut flows = Vec::new();
+    netlink::each_flow_end(|protocol, ends, is_client| {
+        if [TCP, UDP].contains(&protocol) && pods.contains(&ends[0].ip()) {
+            flows.push((protocol, ends, is_client));
+        }
+    })?;
+    write_flows(maps, flows.into_iter())
 }
 
 /// Notes the connections of one pod. A failure must not hold back its policies.
@@ -49,32 +73,41 @@ pub fn note(maps: &Maps, workload: &WorkloadName, netns: &str) {
 
 fn write(maps: &Maps, netns: &Path) -> anyhow::Result<()> {
     let connections = SocketTable::open_in(&netlink::open_namespace(netns)?)?.tcp_connections()?;
+    let flow = |of: &TcpConnection| (TCP, [of.own, of.other], !of.is_accepted);
+    write_flows(maps, connections.iter().map(flow))
+}
+
+/// Each flow has its protocol, the pod's end and the other one, and whether the pod began it. An earlier note stays.
+fn write_flows(
+    maps: &Maps,
+    flows: impl Iterator<Item = (u8, [SocketAddr; 2], bool)>,
+) -> anyhow::Result<()> {
     let seen_seconds = u32::try_from(clock_gettime(ClockId::CLOCK_MONOTONIC)?.tv_sec())?;
-    let entry = |connection: &TcpConnection| -> Result<_, clustermesh_ebpf::Error> {
+    let mut entries = Vec::new();
+    for (protocol, [own, other], is_client) in flows {
         let key = ConnectionKey {
-            source: address(connection.own.ip()),
-            destination: address(connection.other.ip()),
-            source_port_be: connection.own.port().to_be_bytes(),
-            destination_port_be: connection.other.port().to_be_bytes(),
-            protocol: TCP,
+            source: address(own.ip()),
+            destination: address(other.ip()),
+            source_port_be: own.port().to_be_bytes(),
+            destination_port_be: other.port().to_be_bytes(),
+            protocol,
             kind: CONNECTION_OF_POD,
             reserved: [0; 2],
         };
         // A SYN that the programs have seen counts more: the pod can make any of its sockets look accepted.
         let flags = match maps.begun.get(&key)? {
             Some(seen) => seen.flags,
-            None if connection.is_accepted => 0,
-            None => CONNECTION_FROM_POD,
+            None if is_client => CONNECTION_FROM_POD,
+            None => 0,
         };
         let value = ConnectionValue {
             flags,
             seen_seconds,
             ..ConnectionValue::default()
         };
-        Ok((key, value))
-    };
-    let entries: Result<Vec<_>, _> = connections.iter().map(entry).collect();
-    Ok(maps.begun.upsert(&entries?)?)
+        entries.push((key, value));
+    }
+    Ok(maps.begun.upsert(&entries)?)
 }
 
 #[cfg(test)]

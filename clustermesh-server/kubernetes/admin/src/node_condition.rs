@@ -51,7 +51,7 @@ pub async fn set(nodes: &Api<Node>, node: &str, is_down: bool) -> Result<(), Err
         true => (
             "True",
             OUR_REASON,
-            "The Clustermesh agent is not running, so no pod can start",
+            "The Clustermesh agent is not running, so no pod should start here",
         ),
         false => (
             "False",

@@ -83,6 +83,12 @@ pub(super) async fn keep(client: &Client, is_chained: bool) -> Result<()> {
         tokio::select! {
             event = nodes.try_next() => {
                 let event = event?.context("the watch of nodes has ended")?;
+                // A first plugin clears the condition when it starts, shortly before the node gets ready.
+                if let Event::Apply(node) = &event
+                    && matches!(agents.by_node.get(&node.name_any()), Some(Agent::InSetup(_) | Agent::Down(_)))
+                {
+                    looks.reset_immediately();
+                }
                 hosts.take(event, |node| (node.name_any(), host(node)));
             }
             event = pods.try_next() => {
@@ -121,16 +127,17 @@ fn wanted(host: Host, agent: Option<Agent>, is_chained: bool, now_unix_s: i64) -
     }
     let since = match agent {
         Some(Agent::Down(since)) => Some(since),
-        // A new node's set-up may wait for a server, whose pod need not tolerate the condition's taint.
-        // Such a node is not ready, or starts pods by its first plugin.
-        Some(Agent::InSetup(since)) if is_ready && !is_chained => Some(since),
+        // Without chaining, a new node is not ready before its agent runs.
+        Some(Agent::InSetup(since)) if is_ready || is_chained => Some(since),
         _ => None,
     };
+    // The first plugin will make this node ready, and would then start pods without their policies.
+    let is_joining = is_chained && !is_ready;
     match (host.network, since) {
         (Network::Unavailable, _) if is_chained => Network::Unavailable,
         (_, None) => Network::Available,
         (Network::Available, Some(since))
-            if has_just_come || since <= now_unix_s - DOWN_SECONDS =>
+            if has_just_come || is_joining || since <= now_unix_s - DOWN_SECONDS =>
         {
             Network::AgentDown
         }
@@ -220,7 +227,21 @@ mod tests {
             (AgentDown, true, Agent::Runs, Available, Available),
             (Unavailable, true, Agent::Runs, Available, Unavailable),
             (Unavailable, true, Agent::Down(0), Unavailable, Unavailable),
-            (Available, true, Agent::InSetup(0), AgentDown, Available),
+            (Available, true, Agent::InSetup(0), AgentDown, AgentDown),
+            (
+                Available,
+                false,
+                Agent::InSetup(DOWN_SECONDS),
+                Available,
+                AgentDown,
+            ),
+            (
+                AgentDown,
+                true,
+                Agent::InSetup(DOWN_SECONDS),
+                AgentDown,
+                AgentDown,
+            ),
             (
                 Unavailable,
                 false,

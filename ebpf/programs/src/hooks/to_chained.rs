@@ -7,8 +7,8 @@ use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{
     DropReason, ENDPOINT_BALANCED, ENDPOINT_HOST, EndpointValue, HOOK_FROM_HOST, HOOK_FROM_NETWORK,
-    HOOK_FROM_POD, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig,
-    RESERVED_IDENTITY_MAX, TrafficPath,
+    HOOK_FROM_POD, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, INGRESS_MARK, MARK_MASK,
+    NodeConfig, RESERVED_IDENTITY_MAX, TrafficPath,
 };
 
 use crate::lookup::{endpoint, ipcache, is_node, is_underlay, mesh};
@@ -61,9 +61,14 @@ fn identify(frame: Frame, hook: &mut u8) -> Result<Action, DropReason> {
         .map(|value| unsafe { ((*value).identity, (*value).flags) })
         .ok_or(DropReason::UnknownPod)?;
     let asker = dns::take_asker(frame, config)?;
-    let is_hosts = asker == 0 && frame.came_in_on() == 0;
+    let is_local = asker == 0 && frame.came_in_on() == 0;
+    // A gateway carries strangers' requests, so it must not pass as the kubelet does. It counts as it does from any other node.
+    let is_gateways = is_local && frame.mark() & MARK_MASK == INGRESS_MARK;
+    let is_hosts = is_local && !is_gateways;
     seen.identity = if asker != 0 {
         asker
+    } else if is_gateways {
+        IDENTITY_REMOTE_NODE
     } else if is_hosts {
         IDENTITY_HOST
     } else {

@@ -292,3 +292,33 @@ fn the_probes_of_ambient_mode_pass_policies_if_the_host_itself_sends_them() {
         assert!(!goes_out(&datapath, &tcp((pod, 9), (prober, 80), SYN)));
     }
 }
+
+#[test]
+fn a_gateway_does_not_pass_a_chained_pods_policies_as_the_host_does() {
+    let datapath = super::policy::policed(POLICED_INGRESS);
+    let request = |from| ethernet(&tcp(("10.1.1.1", from), (V4, 8080), SYN));
+    let of_gateway = || Context {
+        mark: clustermesh_ebpf_abi::INGRESS_MARK,
+        ..Context::default()
+    };
+    assert_eq!(datapath.run("to_chained", &request(1)).verdict, PASS);
+    assert_eq!(
+        datapath
+            .run_with("to_chained", &request(2), of_gateway())
+            .verdict,
+        DROP
+    );
+    let node = clustermesh_ebpf_abi::IDENTITY_REMOTE_NODE;
+    datapath.allow(&port(
+        clustermesh_ebpf_abi::DIRECTION_INGRESS,
+        node,
+        TCP,
+        8080,
+    ));
+    assert_eq!(
+        datapath
+            .run_with("to_chained", &request(3), of_gateway())
+            .verdict,
+        PASS
+    );
+}
