@@ -74,7 +74,7 @@ impl History {
     }
 
     /// Writes everything that is applied so far, and then calls `then` with the time.
-    async fn with<T: Send + 'static>(
+    pub async fn with<T: Send + 'static>(
         &self,
         store: &Store,
         then: impl FnOnce(&mut Journal, i64) -> T + Send + 'static,

@@ -247,6 +247,15 @@ impl<'t> Token<'t> {
         self.claims["sub"].as_str().unwrap_or_default()
     }
 
+    /// The audiences that the token lists. They prove nothing.
+    pub fn audiences(&self) -> impl Iterator<Item = &str> {
+        self.claims["aud"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+    }
+
     /// The text that was signed. Two tokens that differ only in their signature have the same.
     #[must_use]
     pub fn signed(&self) -> &'t str {

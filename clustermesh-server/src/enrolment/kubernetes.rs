@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clustermesh_ca::Profile;
+use clustermesh_jwt::Token;
 use http::Uri;
 use serde::Deserialize;
 use serde_json::json;
@@ -24,6 +25,9 @@ const REVIEWS_MAX: usize = 16;
 const TURN_TIMEOUT: Duration = Duration::from_secs(15);
 /// A user's certificate stays valid for this long after RBAC has taken the permission away.
 const USER_LIFE_MAX: Duration = Duration::from_secs(3_600);
+
+/// The bound of a certificate's `UID`.
+const USER_LETTERS_MAX: usize = 253;
 
 /// Why a pod gets no certificate.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +55,8 @@ pub enum Refusal {
 pub enum Granted {
     /// A certificate of this kind and life.
     Certificate(Profile, Duration),
+    /// The same for a person, under the name that the API server has authenticated.
+    User(Profile, Duration, String),
     /// It joins as a machine of this namespace.
     Connector(String),
 }
@@ -99,7 +105,7 @@ impl Kubernetes {
             .review(token)
             .await
             .map_err(|reason| Refusal::NoAnswer(format!("{}: {reason}", self.settings.url)))?;
-        judge(&self.settings, reviewed, node)
+        judge(&self.settings, reviewed, token, node)
     }
 
     async fn review(&self, token: &str) -> Result<Reviewed, String> {
@@ -125,28 +131,40 @@ impl Kubernetes {
     }
 }
 
-fn judge(settings: &KubernetesSection, reviewed: Reviewed, node: &str) -> Result<Granted, Refusal> {
+/// The user who has asked for a reviewed token. The chart's admission policy lets nobody ask for the audience of another user.
+fn user_of(settings: &KubernetesSection, token: &str) -> Option<String> {
+    let (token, prefix) = (
+        Token::read(token).ok()?,
+        format!("{}/user/", settings.audience),
+    );
+    let name = token.audiences().find_map(|of| of.strip_prefix(&prefix))?;
+    let letters = name.chars().filter(|letter| !letter.is_control());
+    Some(letters.take(USER_LETTERS_MAX).collect())
+}
+
+fn judge(
+    settings: &KubernetesSection,
+    reviewed: Reviewed,
+    token: &str,
+    node: &str,
+) -> Result<Granted, Refusal> {
     // An authenticator that knows no audiences takes tokens that are meant for the API server itself.
     if !reviewed.authenticated || !reviewed.audiences.contains(&settings.audience) {
         return Err(Refusal::UnknownToken(settings.audience.clone()));
     }
     let User { username, extra } = reviewed.user;
     let life = Duration::from_secs(settings.certificate_life_seconds.into());
-    let of_users = life.min(USER_LIFE_MAX);
-    for (account, granted) in [
-        (&settings.operator_account, (Profile::Operator, life)),
-        (&settings.cli_reader_account, (Profile::Reader, of_users)),
-        (
-            &settings.cli_responder_account,
-            (Profile::Responder, of_users),
-        ),
-        (
-            &settings.cli_operator_account,
-            (Profile::Operator, of_users),
-        ),
+    if settings.operator_account.as_ref() == Some(&username) {
+        return Ok(Granted::Certificate(Profile::Operator, life));
+    }
+    for (account, profile) in [
+        (&settings.cli_reader_account, Profile::Reader),
+        (&settings.cli_responder_account, Profile::Responder),
+        (&settings.cli_operator_account, Profile::Operator),
     ] {
         if account.as_ref() == Some(&username) {
-            return Ok(Granted::Certificate(granted.0, granted.1));
+            let name = user_of(settings, token).unwrap_or(username);
+            return Ok(Granted::User(profile, life.min(USER_LIFE_MAX), name));
         }
     }
     if settings.connector_account.as_ref() == Some(&username) {

@@ -140,8 +140,9 @@ impl EnrolmentService {
             }
             status
         })?;
-        let (holder, life) = match granted {
-            Granted::Certificate(holder, life) => (holder, life),
+        let (holder, life, node) = match granted {
+            Granted::Certificate(holder, life) => (holder, life, node),
+            Granted::User(holder, life, name) => (holder, life, name),
             Granted::Connector(namespace) => {
                 return self.admit_connector(namespace, node, request).await;
             }

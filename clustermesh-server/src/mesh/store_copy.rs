@@ -7,6 +7,7 @@ mod awaited;
 mod calls;
 mod content;
 mod copier;
+mod history;
 mod secrets;
 
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use tracing::warn;
 
 use crate::auth::{Caller, Role};
 use crate::config::Config;
+use crate::history::History;
 use crate::mesh::reader::LiveReader;
 use crate::metrics::ControllerMetrics;
 use crate::store::Store;
@@ -117,9 +119,9 @@ pub struct StoreCopy(Option<Arc<Shared>>);
 
 impl StoreCopy {
     /// Returns once the store is at least as new as the copy. Nothing else may use the store before.
-    pub async fn start(
+    pub(crate) async fn start(
         current: &watch::Receiver<Arc<Config>>,
-        store: &Store,
+        (store, history): (&Store, Option<&History>),
         metrics: &ControllerMetrics,
         tasks: &mut TaskGroup,
     ) -> Self {
@@ -157,6 +159,13 @@ impl StoreCopy {
             "store-copy",
             keep(Arc::clone(&shared), copier, metrics.clone()),
         );
+        if let Some(history) = history.cloned() {
+            let secrets = secrets::Secrets(section.clone());
+            tasks.spawn(
+                "history-copy",
+                history::keep(history, store.clone(), secrets, metrics.clone()),
+            );
+        }
         tasks.spawn(
             "awaited-nodes",
             awaited::publish(store.clone(), metrics.clone()),

@@ -129,6 +129,14 @@ async fn users_get_certificates_for_an_hour_and_readers_change_nothing() {
         let answer = enrol(&asks, &files).await.unwrap();
         let life_ms = answer.expires_unix_ms - answer.now_unix_ms;
         assert!((3_500_000..=3_600_000).contains(&life_ms), "{life_ms}");
+        // The name in the request counts for nothing.
+        let user = clustermesh_process::identity::user_id(
+            &CertificateDer::from_pem_file(&files.cert).unwrap(),
+        );
+        assert_eq!(
+            user.as_deref(),
+            is_operator.then_some("system:serviceaccount:mesh:operator")
+        );
         let client = cluster.client(files);
         client.mesh_status().await.unwrap();
         client.traffic(1, false).await.unwrap();

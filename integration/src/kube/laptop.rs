@@ -236,6 +236,20 @@ async fn inspect(laptop: &Laptop, a: &KubeCluster) -> Result<()> {
         author.starts_with(&format!("admin-{}", a.name())),
         "{found}"
     );
+    let as_operator = format!(
+        "create token clustermesh-operator --as=admin-{} --namespace={PRODUCT_NAMESPACE}",
+        a.name()
+    );
+    for user in ["", " --audience=clustermesh.io/enrolment/user/another"] {
+        let forged = a
+            .kubectl(&format!(
+                "{as_operator} --audience=clustermesh.io/enrolment{user}"
+            ))
+            .await;
+        let is_refused =
+            forged.is_err_and(|error| format!("{error:#}").contains("must name its user"));
+        ensure!(is_refused, "an operator gets a token without its own name");
+    }
     let service = format!("service noted --namespace={NAMESPACE}");
     a.kubectl(&format!(
         "create service clusterip noted --tcp=80 --namespace={NAMESPACE}"

@@ -68,7 +68,8 @@ pub struct Access {
 /// Everything that it takes to get the next certificate.
 struct Issuer {
     installation: Installation,
-    user: String,
+    /// The audience of the user's tokens that names the user.
+    user: Option<String>,
     port: u16,
     key: String,
     files: TlsPaths,
@@ -100,22 +101,27 @@ impl Access {
                 installation.flags()
             );
         };
-        let (user, pods, ca, operator) = tokio::join!(
-            user::name(&installation),
+        let as_operator = async {
+            let user = user::audience(&installation).await;
+            (token(&installation, OPERATOR, user.as_deref()).await, user)
+        };
+        let (pods, ca, (operator, user)) = tokio::join!(
             installation.server_pods(),
             published_ca(&installation),
-            token(&installation, OPERATOR)
+            as_operator
         );
         let (account, token, refusal) = match operator {
             Ok(token) => (OPERATOR, token, None),
-            Err(error) if error.is_forbidden() => match token(&installation, RESPONDER).await {
-                Ok(token) => (RESPONDER, token, Some(error.to_string())),
-                Err(_) => (
-                    READER,
-                    token(&installation, READER).await?,
-                    Some(error.to_string()),
-                ),
-            },
+            Err(error) if error.is_forbidden() => {
+                match token(&installation, RESPONDER, user.as_deref()).await {
+                    Ok(token) => (RESPONDER, token, Some(error.to_string())),
+                    Err(_) => (
+                        READER,
+                        token(&installation, READER, user.as_deref()).await?,
+                        Some(error.to_string()),
+                    ),
+                }
+            }
             Err(error) => return Err(error.into()),
         };
         let (pods, ca) = (pods?, ca?);
@@ -185,7 +191,7 @@ impl Access {
             let installation = self.installation();
             let (pods, token) = tokio::try_join!(
                 installation.server_pods(),
-                token(installation, self.account)
+                token(installation, self.account, self.issuer.user.as_deref())
             )?;
             *renewal = self.issuer.enrol(&pods, &token).await?.1;
         }
@@ -235,7 +241,7 @@ fn io_error(error: Error) -> io::Error {
 }
 
 impl Issuer {
-    fn new(installation: Installation, user: String, port: u16, ca: &str) -> Result<Self> {
+    fn new(installation: Installation, user: Option<String>, port: u16, ca: &str) -> Result<Self> {
         let key = new_key()?;
         let (ca_holder, ca_path) = private_file::create(ca)?;
         let (cert_holder, cert_path) = private_file::create("")?;
@@ -275,8 +281,8 @@ impl Issuer {
         let asking = Enrolling {
             url: format!("port {}", self.port),
             authority: KnownAuthority::File(self.files.ca.clone()),
-            // A user's certificate has the user's name in place of a node's.
-            node: self.user.clone(),
+            // The request needs a name, but the certificate gets that in the token.
+            node: "cli".to_owned(),
             proof: Proof::ServiceAccountToken(token.to_owned()),
         };
         let answer = enrol_over(stream, SERVER_NAME, &asking, &self.key).await;
@@ -336,10 +342,18 @@ where
 }
 
 /// A token that only the server's enrolment service accepts.
-async fn token(installation: &Installation, account: &'static str) -> Result<String, ApiError> {
+async fn token(
+    installation: &Installation,
+    account: &'static str,
+    user: Option<&str>,
+) -> Result<String, ApiError> {
     let request = TokenRequest {
         spec: TokenRequestSpec {
-            audiences: vec![AUDIENCE.to_owned()],
+            audiences: [AUDIENCE]
+                .into_iter()
+                .chain(user)
+                .map(str::to_owned)
+                .collect(),
             expiration_seconds: Some(TOKEN_SECONDS),
             ..TokenRequestSpec::default()
         },

@@ -11,6 +11,8 @@ pub const HEADER: &str = "clustermesh.io/copy";
 pub const ORIGINAL_SEEN: &str = "clustermesh.io/original-seen";
 /// With this annotation, an operator vouches that the original of a restored cluster is gone.
 pub const ORIGINAL_GONE: &str = "clustermesh.io/original-gone";
+/// The Secret with the newest part of the change history.
+pub const HISTORY: &str = "clustermesh-store-history";
 /// The key of a part in its Secret.
 pub const DATA_KEY: &str = "records.json.gz";
 /// The chart's Role names the Secrets of so many parts.

@@ -12,7 +12,8 @@ use bytes::Bytes;
 use clustermesh_https::{Client, Limits};
 use clustermesh_mesh::store_copy::Stamp;
 use clustermesh_mesh::store_copy::layout::{
-    DATA_KEY, HEAD, HEADER, ORIGINAL_GONE, ORIGINAL_SEEN, PART_BYTES, PARTS_MAX, part_names,
+    DATA_KEY, HEAD, HEADER, HISTORY, ORIGINAL_GONE, ORIGINAL_SEEN, PART_BYTES, PARTS_MAX,
+    part_names,
 };
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, StatusCode};
@@ -26,6 +27,7 @@ use crate::config::StoreCopySection;
 pub(super) const BYTES_MAX: usize = PARTS_MAX * PART_BYTES;
 /// The annotation that ties the parts to one write.
 const WRITE: &str = "clustermesh.io/write";
+const HISTORY_KEY: &str = "entries.pb";
 const JSON: &str = "application/json";
 const METADATA_ONLY: &str =
     "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
@@ -226,6 +228,25 @@ impl Secrets {
             );
         }
         Ok(packed)
+    }
+
+    /// The stored part of the change history; empty if there is none.
+    pub async fn read_history(&self) -> Result<Vec<u8>, CopyError> {
+        let secret = self
+            .call(Method::GET, &format!("/{HISTORY}"), JSON, None)
+            .await?;
+        let stored = secret.and_then(|secret| STANDARD.decode(secret.data.get(HISTORY_KEY)?).ok());
+        Ok(stored.unwrap_or_default())
+    }
+
+    /// Replaces it. Every leader writes a superset of what it has read there, so the last writer may win.
+    pub async fn write_history(&self, entries: &[u8]) -> Result<(), CopyError> {
+        self.open(HISTORY).await?;
+        let patch = json!({"data": {HISTORY_KEY: STANDARD.encode(entries)}});
+        let written = self
+            .call(Method::PATCH, &format!("/{HISTORY}"), JSON, Some(patch))
+            .await?;
+        written.map(drop).ok_or(CopyError::Conflict)
     }
 
     /// Notes that the copy is incomplete, so that no empty store starts from it without consent.

@@ -95,6 +95,7 @@ rules:
       - clustermesh-store-b5
       - clustermesh-store-b6
       - clustermesh-store-b7
+      - clustermesh-store-history
     verbs: [get, patch]
   # Rights to create cannot be limited to names.
   - apiGroups: [""]

@@ -21,6 +21,39 @@ metadata:
   namespace: {{ .Release.Namespace }}
 automountServiceAccountToken: false
 ---
+# The server takes a user's name for the history from an audience of the token. With this policy, the API server vouches for it.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: clustermesh-users
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [CREATE]
+        resources: [serviceaccounts/token]
+        resourceNames: [clustermesh-operator, clustermesh-responder]
+  validations:
+    - expression: >-
+        has(object.spec.audiences) && object.spec.audiences.filter(audience, audience.startsWith('clustermesh.io/enrolment/user/'))
+        == ['clustermesh.io/enrolment/user/' + request.userInfo.username]
+      reason: Forbidden
+      message: a token that can change the mesh must name its user; use a clustermesh CLI as new as the chart
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: clustermesh-users
+spec:
+  policyName: clustermesh-users
+  validationActions: [Deny]
+  matchResources:
+    namespaceSelector:
+      matchLabels:
+        kubernetes.io/metadata.name: {{ .Release.Namespace }}
+---
 # Commands that only read, such as status, get, flows, explain and ui. The chart binds it to nobody.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

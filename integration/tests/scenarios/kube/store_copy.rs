@@ -14,7 +14,9 @@ use clustermesh_integration::lab::machine::Machine as Vm;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{self, Streams};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use clustermesh_rpc::v1::HistoryResponse;
 use nix::sys::signal::Signal;
+use prost::Message as _;
 use rand::distr::{Alphanumeric, SampleString as _};
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -126,6 +128,31 @@ async fn vms_revocations_and_traffic_outlast_an_empty_store_and_an_older_one() -
         ))
     };
     let before = state(a).await?;
+    let revocation = async |a: &Cluster| {
+        let found = a.run_cli(&["history", "vm/db-0", "-o", "json"]).await?;
+        let found: serde_json::Value = serde_json::from_str(&found)?;
+        anyhow::Ok(
+            found["entries"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|of| of["action"] == "revoked")
+                .cloned(),
+        )
+    };
+    let recorded = until("the revocation's entry", || revocation(a)).await?;
+    until("the history's copy has it", || async {
+        let secret = api
+            .objects
+            .below(&format!("{HEAD}-history"))
+            .pop()
+            .unwrap_or_default();
+        let stored = secret["data"]["entries.pb"].as_str().unwrap_or_default();
+        let stored = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, stored)?;
+        let entries = HistoryResponse::decode(&*stored)?.entries;
+        Ok(entries.into_iter().find(|of| of.action == "revoked"))
+    })
+    .await?;
 
     for has_snapshot in [false, true] {
         lose_all_replicas(a).await?;
@@ -146,6 +173,10 @@ async fn vms_revocations_and_traffic_outlast_an_empty_store_and_an_older_one() -
         }
         a.restart_server().await?;
         assert_eq!(a.machines().await?[0]["state"], "revoked");
+        assert_eq!(
+            until("the history is back", || revocation(a)).await?,
+            recorded
+        );
         until("all is as before", || async {
             a.apply(&of_controller).await?;
             let now = state(a).await?;

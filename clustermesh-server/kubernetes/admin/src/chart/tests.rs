@@ -33,7 +33,8 @@ fn every_document_is_an_object_of_the_namespace() {
         let object: Value = serde_saphyr::from_str(document).expect(document);
         let kind = object["kind"].as_str().unwrap().to_owned();
         let is_for_coredns = object["metadata"]["name"] == "clustermesh-coredns";
-        if !kind.starts_with("Cluster") && kind != "Namespace" && !is_for_coredns {
+        let of_cluster = ["Cluster", "Namespace", "ValidatingAdmissionPolicy"];
+        if !of_cluster.iter().any(|start| kind.starts_with(start)) && !is_for_coredns {
             assert_eq!(object["metadata"]["namespace"], "mesh", "{document}");
         }
         if kind == "ConfigMap" {
