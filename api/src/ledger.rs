@@ -2,8 +2,10 @@
 //!
 //! A restored, emptied or rolled-back store forgets allocations that are still in use. Every node has seen them in its records,
 //! so any one node can tell the store. The store then reserves each number for its owner.
+//!
+//! Such a store also forgets whom it has removed. Nodes and VMs therefore keep the receipts of removals, too.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -18,6 +20,10 @@ use crate::records::Node;
 
 /// Below it, each reserved number has its [`Owner::id`] in decimal. Nodes get these records, so they outlast a second restore.
 pub const RESERVED_PREFIX: &str = "clustermesh.io/reserved/v1/";
+/// Below it, each removal has the key `CLASS/RECEIPT`, with a sequence number as the value. A receipt tells nobody but the servers who was removed.
+pub const REMOVED_PREFIX: &str = "clustermesh.io/removed/v1/";
+/// The receipts that a store keeps of one class, the newest ones.
+pub const RECEIPTS_PER_CLASS_MAX: usize = 2_048;
 const IDENTITIES: &str = "cilium/state/identities/v1/id/";
 const NODES: &str = "cilium/state/nodes/v1/";
 const LOAD_BALANCERS: &str = ManifestKind::LoadBalancerIp.prefix();
@@ -106,8 +112,16 @@ pub fn allocations(key: &[u8], value: &[u8]) -> Option<Vec<(String, u64)>> {
     }
 }
 
+/// The receipt in a key below [`REMOVED_PREFIX`].
+#[must_use]
+pub fn receipt(key: &[u8]) -> Option<u64> {
+    let path = str::from_utf8(key.strip_prefix(REMOVED_PREFIX.as_bytes())?).ok()?;
+    u64::from_str_radix(path.split_once('/')?.1, 16).ok()
+}
+
 #[derive(Debug, Default)]
 struct Records {
+    receipts: BTreeSet<u64>,
     by_key: BTreeMap<Box<[u8]>, Vec<(String, u64)>>,
     heartbeat: Option<KeyValue>,
 }
@@ -130,6 +144,7 @@ impl Ledger {
         let report = LedgerReport::decode(bytes).ok()?;
         let mut records = Records {
             heartbeat: report.heartbeat,
+            receipts: report.receipts.into_iter().collect(),
             ..Records::default()
         };
         let all = Vec::from_iter(report.allocations);
@@ -153,7 +168,7 @@ impl Ledger {
         self.listing = Some(Records::default());
     }
 
-    /// Takes a record of a listing or an event. Returns whether that changed an allocation.
+    /// Takes a record of a listing or an event. Returns whether that changed an allocation or a receipt.
     pub fn take(&mut self, kv: &KeyValue, is_put: bool) -> bool {
         let records = self.listing.as_mut().unwrap_or(&mut self.records);
         let key = &kv.key[..];
@@ -165,6 +180,12 @@ impl Ledger {
                 ..KeyValue::default()
             });
             return false;
+        }
+        if let Some(receipt) = receipt(key) {
+            return match is_put {
+                true => records.receipts.insert(receipt),
+                false => records.receipts.remove(&receipt),
+            };
         }
         let now = is_put.then(|| allocations(key, &kv.value)).flatten();
         if records.by_key.get(key) == now.as_ref() {
@@ -201,6 +222,7 @@ impl Ledger {
             heartbeat: self.records.heartbeat.clone(),
             has_allocations,
             allocations: BTreeMap::new(),
+            receipts: self.records.receipts.iter().copied().collect(),
         };
         if !has_allocations {
             return report;

@@ -10,6 +10,7 @@ pub mod peering;
 pub mod planner;
 pub mod reader;
 pub mod relay;
+mod removals;
 pub mod replica_health;
 pub mod roster;
 pub mod store_copy;

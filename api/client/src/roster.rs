@@ -150,8 +150,14 @@ impl Client {
     ///
     /// # Errors
     /// The call failed, or the other cluster is no founder.
-    pub async fn follow_roster(&self) -> Result<Messages<RosterClaims>, ClientError> {
-        let (mut api, mut request) = (self.roster_api(), Request::new(FollowRosterRequest {}));
+    pub async fn follow_roster(
+        &self,
+        receipts: Vec<u64>,
+    ) -> Result<Messages<RosterClaims>, ClientError> {
+        let (mut api, mut request) = (
+            self.roster_api(),
+            Request::new(FollowRosterRequest { receipts }),
+        );
         let metadata = request.metadata_mut();
         metadata.insert("hasleader", MetadataValue::from_static("true"));
         let stream = self.opened(api.follow(request)).await?;

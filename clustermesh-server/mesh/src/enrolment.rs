@@ -33,12 +33,13 @@ use crate::keys;
 use crate::manifests::apply_workload;
 use crate::members::{is_displaced, is_never, machine_key, member};
 use crate::reader::{Kv, Reader};
+use crate::removals::Removed;
 use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 use crate::trust::is_barred;
 
 pub use crate::members::{MACHINES_PREFIX, MachineRecord, is_removed, machine, machine_name};
-pub use ending::{plan_leave, plan_revoke_machine, plan_take_name};
+pub use ending::{plan_expel_machine, plan_leave, plan_revoke_machine, plan_take_name};
 pub use error::EnrolmentError;
 pub use fate::{Agenda, Fate, fate, plan_fate, plan_revoke_removed};
 pub use groups::{
@@ -249,6 +250,7 @@ pub fn plan_revoke_token(reader: &dyn Reader, id: &str) -> Result<Plan<()>, Enro
     if !draft.delete(token_key(id)) {
         return Err(EnrolmentError::UnknownToken);
     }
+    Removed::Token(id).note(&mut draft);
     Ok(Plan {
         txn: draft.into_txn(),
         result: (),
@@ -323,6 +325,9 @@ pub fn plan_redeem(
             Some(_) => EnrolmentError::UsedUpToday { id, uses },
             None => EnrolmentError::UsedUp { id, uses },
         })?;
+        if token.uses_left == 0 && of_group.is_none() {
+            Removed::UsedToken(&asked.token).note(&mut draft);
+        }
     }
     draft.put(key, write(&token));
     Ok(Plan {

@@ -22,6 +22,7 @@ pub mod evacuation;
 pub mod exported_hosts;
 pub mod load_balancer;
 pub mod manifests;
+pub mod removals;
 pub mod rollout;
 pub mod roster;
 pub mod services;

@@ -24,6 +24,7 @@ pub use fitness::{check_fit, inherited};
 pub use invitation::{Invitation, Newcomer};
 
 use crate::allocate::Plan;
+use crate::removals::Removed;
 use crate::{Draft, Reader};
 use claims::{Claim, Fact, Path, Voucher, check_group};
 
@@ -82,6 +83,7 @@ pub fn plan<T>(
         }
         draft.guard(ROSTER_KEY);
         draft.put(ROSTER_KEY, value);
+        before.note_removals(&after, &mut draft);
     }
     Ok(Plan {
         txn: draft.into_txn(),
@@ -350,6 +352,73 @@ impl Membership {
         }
         self.claims = next;
         Ok(())
+    }
+
+    /// Writes the receipts of the members, links and invitations that a change has ended. Only a founder could repeat that.
+    fn note_removals(&self, after: &Self, draft: &mut Draft<'_>) {
+        if after.as_founder().is_err() {
+            return;
+        }
+        let (members, left) = (self.roster(), after.roster());
+        for (name, member) in members.present() {
+            if left.has_ended(name, member.incarnation.number) {
+                Removed::Cluster(name, &member.incarnation).note(draft);
+            }
+        }
+        for (groups, (version, is_linked)) in self.claims.view().links {
+            if is_linked && !left.links.contains(groups) {
+                Removed::Link(groups, version).note(draft);
+            }
+        }
+        for (name, held) in &self.invitations {
+            let is_open = |now: &Invitation| {
+                now.secret_sha256 == held.secret_sha256 && !left.has_ended(name, now.incarnation)
+            };
+            if !after.invitations.get(name).is_some_and(is_open) {
+                Removed::Invitation(&held.secret_sha256).note(draft);
+            }
+        }
+    }
+
+    /// Ends one invitation, link or member that `is_lost` chooses, and names it.
+    pub(crate) fn repeat_removal(
+        &mut self,
+        is_lost: &dyn Fn(Removed<'_>) -> bool,
+    ) -> Result<Option<String>, RosterError> {
+        let ended =
+            |_: &String, held: &mut Invitation| is_lost(Removed::Invitation(&held.secret_sha256));
+        if let Some((name, _)) = self.invitations.extract_if(.., ended).next() {
+            return Ok(Some(format!("the invitation of {name}")));
+        }
+        let lost = self
+            .claims
+            .view()
+            .links
+            .into_iter()
+            .find(|(groups, (version, is_linked))| {
+                *is_linked && is_lost(Removed::Link(groups, *version))
+            });
+        if let Some((groups, version)) =
+            lost.map(|(groups, of)| (groups.clone(), of.0.saturating_add(1)))
+        {
+            let name = format!("the link of {} and {}", groups.0, groups.1);
+            self.decide(&[Claim::Link {
+                groups,
+                version,
+                is_cut: true,
+            }])?;
+            return Ok(Some(name));
+        }
+        let roster = self.roster();
+        let mut others = roster.present().filter(|(name, _)| *name != self.name);
+        let Some((name, member)) =
+            others.find(|(name, of)| is_lost(Removed::Cluster(name, &of.incarnation)))
+        else {
+            return Ok(None);
+        };
+        // Only this incarnation ends. A later cluster of that name may be a member by now.
+        self.decide(&[Claim::member(name, &member.incarnation, Fact::Removed)])?;
+        Ok(Some(format!("cluster {name}")))
     }
 
     /// Takes a founder's word that this cluster was removed.

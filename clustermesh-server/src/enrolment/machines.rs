@@ -14,7 +14,7 @@ use clustermesh_mesh::enrolment::{
     Approving, EnrolmentError, GROUP_EXPIRES_UNIX_MS, GROUP_FORGET_AFTER_SECONDS, Grant, Group,
     MACHINES_PREFIX, MAX_TOKEN_TTL_SECONDS, MAX_TOKEN_USES, MachineRecord, REQUEST_KEPT_MS,
     TokenRecord, approvals, machine_name, plan_approve, plan_create_group, plan_create_token,
-    plan_deny, plan_leave, plan_revoke_machine, plan_revoke_token, requests, tokens,
+    plan_deny, plan_expel_machine, plan_leave, plan_revoke_token, requests, tokens,
 };
 use clustermesh_mesh::rollout::{self, Batch, Offer, RolloutError};
 use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority, key_sha256};
@@ -451,7 +451,7 @@ impl Machines for MachinesService {
             if unless_connected && self.shared.sessions.is_open(&name) {
                 return Err(others());
             }
-            let plan = move |reader: &dyn Reader, _| plan_revoke_machine(reader, &settings, &node);
+            let plan = move |reader: &dyn Reader, _| plan_expel_machine(reader, &settings, &node);
             planner.commit(plan).await.map_err(refused)?;
         } else {
             let plan =

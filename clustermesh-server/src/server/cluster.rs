@@ -203,6 +203,7 @@ pub(super) async fn start(
     routes.add_service(discovery.max_decoding_message_size(DiscoveryService::MESSAGE_BYTES_MAX));
     tasks.spawn("peering", peering.run(parts.current.clone(), drain.clone()));
     let of_roster = roster::Parts {
+        settings: Arc::clone(&parts.settings),
         name: parts.settings.name.clone(),
         store: store.clone(),
         planner: parts.planner.clone(),

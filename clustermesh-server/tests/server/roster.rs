@@ -230,7 +230,13 @@ async fn a_token_admits_one_cluster_once_and_a_refused_join_keeps_it() {
                 .unwrap_err()
                 .is_denied()
         );
-        assert!(client.follow_roster().await.unwrap_err().is_denied());
+        assert!(
+            client
+                .follow_roster(Vec::new())
+                .await
+                .unwrap_err()
+                .is_denied()
+        );
         assert!(client.resign().await.unwrap_err().is_denied());
     }
 }

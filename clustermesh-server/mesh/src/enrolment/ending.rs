@@ -15,6 +15,7 @@ use crate::holders::clear_endpoints;
 use crate::keys;
 use crate::members::{is_displaced, machine, machine_key};
 use crate::reader::Reader;
+use crate::removals::Removed;
 use crate::settings::ClusterSettings;
 
 /// Plans the end of a machine that leaves. `instance_id` is that of its last agent. False, and nothing is done, if the last session
@@ -98,6 +99,26 @@ pub fn plan_revoke_machine(
     }
     record.revoked = true;
     draft.put(key, write(&record));
+    Ok(Plan {
+        txn: draft.into_txn(),
+        result: (),
+    })
+}
+
+/// Plans an operator's revocation of a machine, which [outlasts a restore](crate::removals).
+///
+/// # Errors
+/// As [`plan_revoke_machine`].
+pub fn plan_expel_machine(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+    node: &str,
+) -> Result<Plan<()>, EnrolmentError> {
+    let mut draft = Draft::new(reader);
+    draft.absorb(plan_revoke_machine(reader, settings, node)?.txn);
+    if let Some(record) = machine(reader, node) {
+        Removed::Machine(&record.key_sha256).note(&mut draft);
+    }
     Ok(Plan {
         txn: draft.into_txn(),
         result: (),

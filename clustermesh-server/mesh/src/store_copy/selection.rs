@@ -7,6 +7,7 @@ use clustermesh_api::keys::{
     ALLOC_PREFIX, CLUSTER_CONFIG_PREFIX, OWN_PREFIX, READINESS_PREFIX, SECRETS_PREFIX,
     SESSIONS_PREFIX,
 };
+use clustermesh_api::ledger::REMOVED_PREFIX;
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::records::Readiness;
 use serde::Deserialize;
@@ -152,7 +153,7 @@ impl Selection {
             .iter()
             .find(|kind| key.starts_with(kind.prefix()))
         {
-            None => key == self.config_key,
+            None => key == self.config_key || key.starts_with(REMOVED_PREFIX),
             // The cloud knows each node's block.
             Some(ManifestKind::CloudNode) => false,
             Some(kind) => {

@@ -22,6 +22,7 @@ use super::registry::Registry;
 use crate::auth::Caller;
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::StateReader;
+use crate::mesh::removals;
 use crate::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -83,15 +84,20 @@ impl Ledgers {
             return Ok(());
         }
         self.settling.lock().note_loss();
-        // A VM answers only for itself.
+        // An alarm stops all writes, and must not keep records from nodes.
+        let has_alarm = self.store.read(|state| state.alarms().next().is_some());
+        if let Some(ledger) = request.ledger.as_ref().filter(|_| !has_alarm) {
+            let parts = (&self.store, &self.planner, &self.settings);
+            removals::repeat(parts, node, &ledger.receipts).await?;
+        }
+        // Allocations have no proof, so a VM answers only for itself.
         let is_machine = caller.node_certificate().is_some_and(|of| of.is_machine);
         match request.ledger.as_mut().filter(|_| !is_machine) {
             None => Ok(()),
             Some(ledger) if !ledger.has_allocations => Err(Status::data_loss(
                 "the store has lost changes, and asks for the allocations that this node knows",
             )),
-            // An alarm stops all allocation, and must not keep records from nodes.
-            Some(_) if self.store.read(|state| state.alarms().next().is_some()) => Ok(()),
+            Some(_) if has_alarm => Ok(()),
             Some(ledger) => self.reserve(node, ledger).await,
         }
     }

@@ -15,7 +15,7 @@ use clustermesh_mesh::peering::aliases;
 use clustermesh_mesh::spiffe::rotation;
 use clustermesh_mesh::store_copy::Recovery;
 use clustermesh_mesh::{Draft, Reader};
-use clustermesh_mesh::{contradictions, downtime, evacuation, exported_hosts};
+use clustermesh_mesh::{contradictions, downtime, evacuation, exported_hosts, removals};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tonic::Status;
@@ -60,8 +60,9 @@ pub async fn write(
     let key = RecordKey::ClusterConfig {
         cluster: settings.name.clone(),
     };
-    let settings = settings.clone();
+    let (settings, random) = (settings.clone(), rand::random());
     put(planner, move |draft, now| {
+        removals::ensure_secret(draft, random);
         let mut config = config.clone();
         draft.guard(key.to_bytes());
         config.set_addressing(aliases::published(draft, &settings));

@@ -203,7 +203,10 @@ impl Admission for Visit {
             let refused = &self.shared.parts.metrics.refused;
             refused.get_or_create(&ReasonLabels { reason }).inc();
         }
-        Ok(Response::new(RosterClaims { claims: admitted? }))
+        Ok(Response::new(RosterClaims {
+            claims: admitted?,
+            receipts: Vec::new(),
+        }))
     }
 
     async fn standing(

@@ -12,6 +12,8 @@ use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::roster::{
     CA_DISPUTED, CARD_REFUSED, FOUNDER_BEHIND, FOUNDER_UNREACHABLE, REMOVED,
 };
+use clustermesh_mesh::Reader;
+use clustermesh_mesh::removals::{plan_witness, witnessed};
 use clustermesh_mesh::roster::{Claims, Membership};
 use clustermesh_process::{Backoff, KnownAuthority, TaskGroup};
 use clustermesh_rpc::v1::{ConnectionFailure, MemberCard, StandingRequest};
@@ -27,6 +29,7 @@ use super::shared::{Known, Shared};
 use crate::config::{Config, PeerConfig};
 use crate::mesh::leader_faults::Slot;
 use crate::mesh::peering::connect_to;
+use crate::mesh::reader::LiveReader;
 
 /// A change of the leader is noticed within this time.
 const LEADER_PAUSE: Duration = Duration::from_millis(500);
@@ -227,7 +230,8 @@ async fn receive(
     founder: &Founder,
     fault: &Slot,
 ) -> anyhow::Result<!> {
-    let mut messages = client.follow_roster().await?;
+    let shown = witnessed(&LiveReader(&shared.parts.store), &founder.settings.name);
+    let mut messages = client.follow_roster(shown).await?;
     let gauge = &shared.parts.metrics.founders_followed;
     gauge.inc();
     let _followed = Followed(gauge);
@@ -237,12 +241,21 @@ async fn receive(
             let message = messages.next().await?.context("it has ended the stream")?;
             let claims = Arc::new(Claims::decode(&message.claims)?);
             let (name, incarnation) = (founder.settings.name.clone(), founder.incarnation.clone());
-            let merged = Arc::clone(&claims);
+            let (of, merged) = (name.clone(), Arc::clone(&claims));
             let merge = move |membership: &mut Membership, _: i64| {
                 membership.merge((&name, &incarnation), &merged, succeeds)
             };
             let merged = shared.change(merge).await;
             merged.map_err(|status| anyhow!("cannot store its claims: {}", status.message()))?;
+            let keep = move |reader: &dyn Reader, _| {
+                Ok::<_, !>(plan_witness(reader, &of, &message.receipts))
+            };
+            shared
+                .parts
+                .planner
+                .commit(keep)
+                .await
+                .map_err(Status::from)?;
             fault.set(None);
             latest.send_replace(Some(claims));
         }

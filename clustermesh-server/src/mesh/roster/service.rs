@@ -7,6 +7,7 @@ use clustermesh_api::limits::{INVITATION_TTL_DEFAULT_SECONDS, INVITATION_TTL_MAX
 use clustermesh_api::roster::{Member, MeshToken, MeshTokenError};
 use clustermesh_ca::Bundle;
 use clustermesh_core::auth::Access;
+use clustermesh_mesh::removals::receipts;
 use clustermesh_mesh::roster::{Invitation, Membership, RosterError, inherited};
 use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority};
 use clustermesh_rpc::v1::edit_roster_request::Edit;
@@ -26,6 +27,7 @@ use super::shared::{Shared, now_seconds, refusal, sha256};
 use super::{card, join};
 use crate::auth::Caller;
 use crate::mesh::reader::LiveReader;
+use crate::mesh::removals;
 
 /// Letters of a CA's hash that people see.
 const CA_ID_LETTERS: usize = 12;
@@ -240,7 +242,14 @@ impl roster_server::Roster for RosterService {
     }
 
     async fn follow(&self, request: Request<FollowRosterRequest>) -> Answer<Self::FollowStream> {
-        member(&request)?;
+        let (witness, parts) = (member(&request)?, &self.0.parts);
+        let shown = &request.get_ref().receipts;
+        removals::repeat(
+            (&parts.store, &parts.planner, &parts.settings),
+            &witness,
+            shown,
+        )
+        .await?;
         let start = (
             Arc::clone(&self.0),
             self.0.parts.current.clone(),
@@ -253,8 +262,9 @@ impl roster_server::Roster for RosterService {
                 match shared.known().and_then(|known| known.offer()) {
                     Ok(claims) if claims == sent => {}
                     Ok(claims) => {
+                        let receipts = receipts(&LiveReader(&shared.parts.store));
                         let next = (shared, current, claims.clone());
-                        return Some((Ok(RosterClaims { claims }), next));
+                        return Some((Ok(RosterClaims { claims, receipts }), next));
                     }
                     Err(status) => return Some((Err(status), (shared, current, sent))),
                 }

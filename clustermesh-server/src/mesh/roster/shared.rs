@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use clustermesh_api::roster::{ROSTER_KEY, Roster};
 use clustermesh_history::SERVER;
-use clustermesh_mesh::Reader;
 use clustermesh_mesh::roster::{Claims, Membership, RosterError, plan};
+use clustermesh_mesh::{ClusterSettings, Reader};
 use clustermesh_process::Tasks;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -35,6 +35,8 @@ pub struct Parts {
     pub store: Store,
     /// Changes it.
     pub planner: Planner,
+    /// For repeating lost removals.
+    pub settings: Arc<ClusterSettings>,
     /// Tells of new CAs.
     pub trust: Arc<Trust>,
     /// An admission must outlive all replicas.

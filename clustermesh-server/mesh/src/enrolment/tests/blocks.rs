@@ -68,11 +68,12 @@ impl Reader for Indexed {
 
 #[test]
 fn five_thousand_machines_leave_room_for_nodes_and_the_last_costs_as_much_as_the_second() {
+    // A token's last use also writes a receipt, whatever the number of machines.
     let Lab {
         settings,
         reader,
         now_unix_ms,
-    } = lab(5_000);
+    } = lab(5_001);
     let mut store = Indexed {
         index: ClusterIndex::of("c1", &reader),
         records: reader,

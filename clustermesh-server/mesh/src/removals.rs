@@ -1,0 +1,268 @@
+//! Makes removals outlast a restore of the store.
+//!
+//! Each removal of a VM, token, invitation, cluster or link leaves a *receipt*: a keyed hash of what was removed. Nodes, VMs and the members
+//! of a roster keep the receipts, and show them to a store that has lost changes. That store has the key from before the backup, so it
+//! recognises whom it has revived, and removes them again. Nobody else has the key, so no witness can forge a receipt or read one.
+
+use std::collections::BTreeSet;
+
+use clustermesh_api::ledger::{RECEIPTS_PER_CLASS_MAX, REMOVED_PREFIX, receipt};
+use clustermesh_api::roster::Incarnation;
+use sha2::{Digest as _, Sha256};
+
+use crate::allocate::Plan;
+use crate::enrolment::{self, machines, tokens};
+use crate::{ClusterSettings, Draft, Reader, roster};
+
+/// Agents and peers read nothing below the allocator's prefix.
+const SECRET_KEY: &str = "clustermesh.io/alloc/receipts/key";
+/// Below it, a member keeps the receipts of each founder.
+const WITNESSED_PREFIX: &str = "clustermesh.io/alloc/receipts/of/";
+/// The receipts that count in one message.
+pub const RECEIPTS_MAX: usize = 2 * RECEIPTS_PER_CLASS_MAX;
+
+/// Whatever can be removed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Removed<'a> {
+    /// By the hash of its key.
+    Machine(&'a str),
+    /// By its id.
+    Token(&'a str),
+    /// The same, by its last use.
+    UsedToken(&'a str),
+    /// By the hash of its secret.
+    Invitation(&'a str),
+    Cluster(&'a str, &'a Incarnation),
+    /// By its groups, and the version of the claim that made it.
+    Link(&'a (String, String), u32),
+}
+
+impl Removed<'_> {
+    fn receipt(self, secret: &[u8]) -> u64 {
+        let subject = match self {
+            Self::Machine(key) => format!("machine {key}"),
+            Self::Token(id) | Self::UsedToken(id) => format!("token {id}"),
+            Self::Invitation(secret) => format!("invitation {secret}"),
+            Self::Cluster(name, of) => format!("cluster {name} {} {}", of.number, of.first_ca),
+            Self::Link((one, other), version) => format!("link {one} {other} {version}"),
+        };
+        // The secret has a fixed length, and a truncated hash cannot be extended.
+        let hash = Sha256::new()
+            .chain_update(secret)
+            .chain_update(subject)
+            .finalize();
+        hash.iter()
+            .take(8)
+            .fold(0, |all, byte| all << 8 | u64::from(*byte))
+    }
+
+    /// Ordinary joins have a class of their own, so that they displace no revocation.
+    const fn class(self) -> &'static str {
+        match self {
+            Self::UsedToken(_) | Self::Invitation(_) => "used",
+            Self::Machine(_) | Self::Token(_) | Self::Cluster(..) | Self::Link(..) => "revoked",
+        }
+    }
+
+    /// Adds its receipt to a plan.
+    pub(crate) fn note(self, draft: &mut Draft<'_>) {
+        let Some(secret) = draft.get(SECRET_KEY.as_bytes()) else {
+            return;
+        };
+        let prefix = format!("{REMOVED_PREFIX}{}/", self.class());
+        let number = |value: &[u8]| serde_json::from_slice::<u64>(value).unwrap_or(0);
+        let held = draft.list(prefix.as_bytes());
+        let newest = held.iter().map(|kv| number(&kv.value)).max().unwrap_or(0);
+        if held.len() >= RECEIPTS_PER_CLASS_MAX
+            && let Some(oldest) = held.into_iter().min_by_key(|kv| number(&kv.value))
+        {
+            draft.delete(oldest.key);
+        }
+        let key = format!("{prefix}{:016x}", self.receipt(&secret.value));
+        draft.put(key, newest.saturating_add(1).to_string());
+    }
+}
+
+/// Gives a store its key, unless it has one.
+pub fn ensure_secret(draft: &mut Draft<'_>, random: u128) {
+    draft.guard(SECRET_KEY);
+    if draft.get(SECRET_KEY.as_bytes()).is_none() {
+        draft.put(SECRET_KEY, format!("{random:032x}"));
+    }
+}
+
+/// All receipts of the store.
+#[must_use]
+pub fn receipts(reader: &dyn Reader) -> Vec<u64> {
+    let all = reader.list(REMOVED_PREFIX.as_bytes());
+    all.iter().filter_map(|kv| receipt(&kv.key)).collect()
+}
+
+/// Those of a witness's receipts that the store lacks.
+#[must_use]
+pub fn lost(reader: &dyn Reader, shown: &[u64]) -> BTreeSet<u64> {
+    let mut lost = BTreeSet::from_iter(shown.iter().take(RECEIPTS_MAX).copied());
+    if !lost.is_empty() {
+        for known in receipts(reader) {
+            lost.remove(&known);
+        }
+    }
+    lost
+}
+
+/// Plans to repeat one of the removals with [`lost`] receipts. The result names it, and is `None` when none is left.
+#[must_use]
+pub fn plan_repeat(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+    lost: &BTreeSet<u64>,
+) -> Plan<Option<String>> {
+    let secret = reader.get(SECRET_KEY.as_bytes());
+    let is_lost = |removed: Removed<'_>| {
+        let secret = secret.as_ref();
+        secret.is_some_and(|kv| lost.contains(&removed.receipt(&kv.value)))
+    };
+    // Tokens come first, so that a revoked VM does not join again in between.
+    let of_tokens = || {
+        let (id, _) = tokens(reader)
+            .into_iter()
+            .find(|(id, _)| is_lost(Removed::Token(id)))?;
+        let plan = enrolment::plan_revoke_token(reader, &id).ok()?;
+        Some((plan.txn, format!("token {id}")))
+    };
+    let of_roster = || {
+        let plan = roster::plan(reader, |membership| membership.repeat_removal(&is_lost)).ok()?;
+        Some((plan.txn, plan.result?))
+    };
+    let of_machines = || {
+        let mut all = machines(reader).into_iter();
+        let (name, _) =
+            all.find(|(_, of)| !of.revoked && is_lost(Removed::Machine(&of.key_sha256)))?;
+        let plan = enrolment::plan_expel_machine(reader, settings, &name).ok()?;
+        Some((plan.txn, format!("VM {name}")))
+    };
+    let (txn, result) = of_tokens().or_else(of_roster).or_else(of_machines).unzip();
+    Plan {
+        txn: txn.unwrap_or_default(),
+        result,
+    }
+}
+
+/// The receipts that a member keeps for a founder.
+#[must_use]
+pub fn witnessed(reader: &dyn Reader, founder: &str) -> Vec<u64> {
+    let stored = reader.get(format!("{WITNESSED_PREFIX}{founder}").as_bytes());
+    stored
+        .and_then(|kv| serde_json::from_slice(&kv.value).ok())
+        .unwrap_or_default()
+}
+
+/// Plans to keep a founder's receipts.
+#[must_use]
+pub fn plan_witness(reader: &dyn Reader, founder: &str, receipts: &[u64]) -> Plan<()> {
+    let (mut draft, receipts) = (
+        Draft::new(reader),
+        &receipts[..receipts.len().min(RECEIPTS_MAX)],
+    );
+    if witnessed(reader, founder) != receipts {
+        let value = serde_json::to_vec(receipts).unwrap_or_default();
+        draft.put(format!("{WITNESSED_PREFIX}{founder}"), value);
+    }
+    Plan {
+        txn: draft.into_txn(),
+        result: (),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::enrolment::{
+        Redemption, TokenRecord, machine, plan_create_token, plan_expel_machine, plan_redeem,
+        plan_revoke_token,
+    };
+    use crate::test_support::{Lab, commit};
+
+    fn lab(secret: u128) -> Lab {
+        let mut lab = Lab::new();
+        let mut draft = Draft::new(&lab.reader);
+        ensure_secret(&mut draft, secret);
+        let txn = draft.into_txn();
+        commit(&mut lab.reader, Plan { txn, result: () });
+        for id in ["first", "second", "revoked", "unused"] {
+            let token = TokenRecord {
+                secret_sha256: String::new(),
+                cluster: lab.settings.name.clone(),
+                namespace: "shop".to_owned(),
+                labels: Default::default(),
+                service_account: None,
+                expires_unix_ms: 1,
+                uses: 1,
+                uses_left: 1,
+                forget_after_seconds: 0,
+                group: None,
+            };
+            let plan = plan_create_token(&lab.reader, id, &token, 0).unwrap();
+            commit(&mut lab.reader, plan);
+        }
+        join(&mut lab, "first");
+        lab
+    }
+
+    fn join(lab: &mut Lab, name: &str) {
+        let asked = Redemption {
+            cluster: lab.settings.name.clone(),
+            token: name.to_owned(),
+            secret_sha256: String::new(),
+            node: name.to_owned(),
+            key_sha256: name.to_owned(),
+            certificate_expires_unix_ms: 1,
+        };
+        let plan = plan_redeem(&lab.reader, &lab.settings, &asked, 0).unwrap();
+        commit(&mut lab.reader, plan);
+    }
+
+    fn repeated(backup: &mut Lab, shown: &[u64]) -> Vec<String> {
+        let lost = lost(&backup.reader, shown);
+        let next = || {
+            let plan = plan_repeat(&backup.reader, &backup.settings, &lost);
+            let result = plan.result.clone()?;
+            commit(&mut backup.reader, plan);
+            Some(result)
+        };
+        std::iter::from_fn(next).take(9).collect()
+    }
+
+    #[test]
+    fn a_backup_repeats_the_later_removals_of_its_own_store_only() {
+        let mut later = lab(1);
+        join(&mut later, "second");
+        let plan = plan_revoke_token(&later.reader, "revoked").unwrap();
+        commit(&mut later.reader, plan);
+        let plan = plan_expel_machine(&later.reader, &later.settings, "first").unwrap();
+        commit(&mut later.reader, plan);
+        let shown = receipts(&later.reader);
+
+        let mut backup = lab(1);
+        assert_eq!(
+            repeated(&mut backup, &shown),
+            ["token revoked", "token second", "VM first"]
+        );
+        assert!(machine(&backup.reader, "first").unwrap().revoked);
+        assert!(lost(&backup.reader, &shown).is_empty());
+        assert!(repeated(&mut lab(2), &shown).is_empty());
+    }
+
+    #[test]
+    fn used_tokens_displace_only_each_other() {
+        let lab = lab(1);
+        let mut draft = Draft::new(&lab.reader);
+        Removed::Machine("stolen").note(&mut draft);
+        let kept = receipts(&draft);
+        for number in 0..RECEIPTS_PER_CLASS_MAX {
+            Removed::UsedToken(&number.to_string()).note(&mut draft);
+        }
+        assert_eq!(receipts(&draft).len(), RECEIPTS_PER_CLASS_MAX + 1);
+        assert_eq!(Vec::from_iter(lost(&draft, &kept)), receipts(&lab.reader));
+    }
+}
