@@ -109,4 +109,16 @@ changes! {
     VmsAsWorkloads = "vms_as_workloads",
         "a VM's ingress policies also stop nodes at its underlay address, and a gateway on a VM no longer passes as `ingress` alone",
         "admit the nodes that call such a VM, as for SSH, by the entity `cluster`; admit the labels of a VM that serves a gateway";
+    GuardedHosts = "guarded_hosts",
+        "PeerViews and the ingress policies of its Service's namespace guard an exported host, and a client's denial of its address or of `world` holds in every cluster",
+        "admit the peers' clients as you would for a pod with the Service's labels, and narrow the clients' denials";
+    LocalPodsHidden = "local_pods_hidden",
+        "peers get no records of the pods in a namespace with `clustermesh.cilium.io/global: \"false\"`, so their policies cannot select those",
+        "remove the annotation where such pods call a peer's pods that have ingress policies";
+    ChainedGateways = "chained_gateways",
+        "the ingress policies of a chained pod also stop the gateway on its own node",
+        "admit the entity `remote-node` there, or give the gateway an identity pod";
+    GuardedPodNetworks = "guarded_pod_networks",
+        "pods send no UDP, except DNS, to other hosts in the pod networks of an encrypted peer",
+        "let that peer export such a host, or narrow its `cluster.podNetworks`";
 }

@@ -36,6 +36,8 @@ pub const OWN_PREFIX: &str = "clustermesh.io/";
 pub const SECRETS_PREFIX: &str = "clustermesh.secrets/";
 /// Prefix of the allocator's bookkeeping, which agents do not see.
 pub const ALLOC_PREFIX: &str = "clustermesh.io/alloc/";
+/// It exists once a Workload has had [`LOCAL_LABEL`](crate::records::LOCAL_LABEL). Until then, peers get records unread.
+pub const HAS_LOCAL_WORKLOADS_KEY: &str = "clustermesh.io/alloc/has-local-workloads";
 /// Prefix of stored Workloads.
 pub const WORKLOADS_PREFIX: &str = ManifestKind::Workload.prefix();
 /// Prefix of stored Services.

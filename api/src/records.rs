@@ -24,7 +24,7 @@ pub use endpoint_slice::{
 };
 pub use error::{DecodeError, IdentityError};
 pub use identity::{
-    CLUSTER_LABEL, Identity, Label, NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX,
+    CLUSTER_LABEL, Identity, LOCAL_LABEL, Label, NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX,
     SERVICE_ACCOUNT_LABEL, SOURCE_K8S,
 };
 pub use ip::{IpExtension, IpIdentityPair, NamedPort};

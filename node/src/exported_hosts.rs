@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
@@ -12,9 +13,11 @@ use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::connector::PORTS;
 use clustermesh_node_core::endpoints::readiness::{PortHealth, Target};
 use clustermesh_node_core::exported_hosts::Exports;
+use clustermesh_node_core::policy::Awaited;
 use clustermesh_process::Drain;
 use clustermesh_rpc::v1::Hello;
 
+use crate::base::config::PolicyMode;
 use crate::base::ticks;
 use crate::contract::feature::Feature;
 use crate::contract::findings::Findings;
@@ -29,6 +32,8 @@ use crate::netlink::{self, Keeper, Tracked, Wanted};
 const TABLE: TableId = TableId::inet("clustermesh_hosts");
 const OF_MESH: &str = "no export: the address belongs to a node or pod of the mesh";
 const WITHOUT_RULES: &str = "no export: the node cannot install its nftables rules";
+/// After a pass, the task rests ten times as long as that took, but no longer than this. A burst of changes then shares one pass.
+const REST_MAX: Duration = Duration::from_millis(500);
 
 type Forwarded = BTreeMap<Target, SocketAddr>;
 
@@ -63,7 +68,10 @@ impl Lifecycle for ExportedHostsFeature {
 impl Feature for ExportedHostsFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
         if self.node.config.machine.is_none() {
-            let input = self.node.inputs.track("exported-hosts", &[Topic::Services]);
+            let input = self
+                .node
+                .inputs
+                .track("exported-hosts", &[Topic::Services, Topic::Policies]);
             let checks = readiness::run(Arc::clone(&self.checks), drain.clone());
             drain.spawn("exported-host-checks", checks);
             drain.spawn("exported-hosts", self.run(input, drain.clone()));
@@ -105,12 +113,14 @@ impl ExportedHostsFeature {
         let mut work: Option<Work> = None;
         // `None` until the first write. The table of an earlier run may be there.
         let mut written: Option<Forwarded> = None;
-        let (mut pass, mut has_reported) = (None, false);
+        let (mut pass, mut has_reported, mut awaited) = (None, false, Awaited::default());
+        let mut is_waiting = false;
         loop {
             let is_busy = work.as_ref().is_some_and(|work| !work.is_idle());
             let has_rules = written.as_ref().is_some_and(|written| !written.is_empty());
             let exports = work.as_ref().map(|work| &work.exports);
             let among_pods = exports.filter(|exports| !exports.among_pods.is_empty());
+            let names_pods = exports.is_some_and(|exports| !exports.named.is_empty());
             let has_changed = tokio::select! {
                 () = input.changed() => {
                     pass = Some(input.begin());
@@ -119,9 +129,9 @@ impl ExportedHostsFeature {
                 Ok(()) = facts.changed() => true,
                 Ok(()) = nodes.changed(), if is_busy => true,
                 Ok(()) = dead.changed(), if is_busy => true,
-                Ok(()) = records.changed(), if among_pods.is_some() => {
+                Ok(()) = records.changed(), if among_pods.is_some() || names_pods || is_waiting => {
                     let ask = |exports| self.node.reconciler.read(|model| model.have_pods_changed(exports));
-                    if among_pods.and_then(ask) != Some(true) {
+                    if !names_pods && !is_waiting && among_pods.and_then(ask) != Some(true) {
                         continue;
                     }
                     true
@@ -130,12 +140,17 @@ impl ExportedHostsFeature {
                 () = repairs.tick(), if is_busy || has_rules => false,
                 () = drain.draining() => return,
             };
+            let began = Instant::now();
             if has_changed {
                 // The rules of an earlier run stay. The end of the listing counts as another change.
                 let Some(new) = self.decide() else {
                     pass = None;
                     continue;
                 };
+                is_waiting = self.lacks_pods(&new.exports, &mut awaited);
+                if is_waiting {
+                    continue;
+                }
                 self.checks.set_targets(new.exports.checked.clone());
                 // Reports have all ports, so nobody else takes these.
                 self.checks.take_changes();
@@ -156,21 +171,41 @@ impl ExportedHostsFeature {
             if let Some(pass) = pass.take() {
                 input.finish(pass);
             }
+            if has_changed && !work.is_idle() {
+                tokio::time::sleep((began.elapsed() * 10).min(REST_MAX)).await;
+            }
         }
     }
 
-    /// `None` until the records are listed.
+    /// Asks for the addresses of the pods that may pass, which a large mesh leaves out. Without them, their connections would end.
+    fn lacks_pods(&self, exports: &Exports, awaited: &mut Awaited) -> bool {
+        let Some(model) = self.node.reconciler.snapshot() else {
+            return false;
+        };
+        let need = model.numbering().remote(exports.named.iter().copied());
+        self.node
+            .signals
+            .remote_pods()
+            .set("exported hosts", need.clone());
+        let subjects = &model.policies().subjects;
+        !awaited
+            .waiting(&[(0, need)].into(), model.remote_pods(), subjects)
+            .is_empty()
+    }
+
+    /// `None` until the records are listed, and while they may lack policies.
     fn decide(&self) -> Option<Work> {
         let facts = self.node.signals.facts.borrow().clone()?;
         let routers = ipam_of(&facts).routers();
         let dead = self.health.liveness.dead_nodes.borrow().clone();
-        let exports = self
-            .node
-            .reconciler
-            .read(|model| model.exports(&routers, &dead))?;
-        let own_pods = Vec::from_iter(facts.pod_cidr_v4.into_iter().chain(facts.pod_cidr_v6));
+        let is_enforced = self.node.config.policy_mode != PolicyMode::Audit;
+        let exports = self.node.reconciler.read(|model| {
+            let exports = model.exports(&routers, &dead, is_enforced);
+            let has_policies = !model.is_distrusted() || model.retained().lacks_no_policy();
+            (has_policies || exports.forwarded.is_empty()).then_some(exports)
+        })??;
         Some(Work {
-            table: exports.table(TABLE, &own_pods),
+            table: exports.table(TABLE),
             routers,
             exports,
         })
@@ -196,7 +231,8 @@ impl ExportedHostsFeature {
         if has_written || written.is_none() {
             let before = written.replace(wanted.clone());
             if has_written {
-                let ended = forget_outdated(work.routers.clone(), before, wanted.clone()).await;
+                let ended =
+                    forget_outdated(work.routers.clone(), before, work.exports.clone()).await;
                 let failure = "cannot end the connections to hosts that are no longer exported";
                 self.findings.note(&KERNEL_WRITE_FAILS, &ended, failure);
             }
@@ -239,21 +275,23 @@ impl ExportedHostsFeature {
 async fn forget_outdated(
     routers: Vec<IpAddr>,
     before: Option<Forwarded>,
-    now: Forwarded,
+    exports: Exports,
 ) -> anyhow::Result<()> {
     let is_outdated = move |flow: &Tracked| {
+        let now = &exports.forwarded;
         let at = Target {
             address: flow.to.ip(),
             port: flow.to.port(),
             protocol: flow.protocol,
         };
-        let is_kept = now.contains_key(&at)
+        let is_open = now.contains_key(&at) && exports.admits(flow.from, at.port);
+        let is_kept = is_open
             && before
                 .as_ref()
                 .is_none_or(|before| before.get(&at) == now.get(&at));
         match flow.seen_as {
             Some(_) => routers.contains(&at.address) && PORTS.contains(&at.port) && !is_kept,
-            None => now.contains_key(&at),
+            None => is_open,
         }
     };
     Ok(tokio::task::spawn_blocking(move || netlink::forget_connections(is_outdated)).await??)

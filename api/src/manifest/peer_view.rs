@@ -45,6 +45,18 @@ pub struct PeerViewSpec {
     pub selector: BTreeMap<String, String>,
 }
 
+impl PeerViewSpec {
+    /// Whether the peer sees the backends of a Service.
+    #[must_use]
+    pub fn shows_service(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
+        let (kinds, namespaces) = (self.kinds.as_ref(), self.namespaces.as_ref());
+        let mut wanted = self.selector.iter();
+        kinds.is_none_or(|all| all.contains(&Kind::Services) || all.contains(&Kind::EndpointSlices))
+            && namespaces.is_none_or(|all| all.contains(namespace))
+            && wanted.all(|(key, value)| labels.get(key) == Some(value))
+    }
+}
+
 const NONE: &str = "[] for none";
 
 /// The rule of the CRD that no update removes a limit.

@@ -231,6 +231,9 @@ pub struct ServiceStatus {
     /// Those of `spec.endpoints` that other clusters may use.
     #[serde(rename = "exportedHosts", skip_serializing_if = "Vec::is_empty")]
     pub exported_hosts: Vec<ExportedHost>,
+    /// The peers whose PeerView hides the Service, if it exports hosts.
+    #[serde(rename = "hiddenFrom", skip_serializing_if = "Vec::is_empty")]
+    pub hidden_from: Vec<String>,
     /// Why they may not use the first of the others.
     #[serde(rename = "exportRefusal", skip_serializing_if = "Option::is_none")]
     pub export_refusal: Option<String>,

@@ -15,7 +15,8 @@ const ZSTD_LEVEL: i32 = 3;
 /// Label of a slice that names its service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// Label of a slice that stands for a host without an agent.
+/// Label of a slice that stands for a host without an agent. An annotation with this key has the host as JSON, so that the
+/// denials of its address hold in other clusters.
 pub const HOST_LABEL: &str = "clustermesh.io/host";
 /// Its value if the endpoints are the nodes that lead there. Those are for other clusters only.
 pub const HOST_BY_NODES: &str = "by-nodes";

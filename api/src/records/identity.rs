@@ -17,6 +17,8 @@ pub const SERVICE_ACCOUNT_LABEL: &str = "io.cilium.k8s.policy.serviceaccount";
 pub const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
 /// Prefix of the labels that repeat those of an identity's namespace.
 pub const NAMESPACE_LABELS_PREFIX: &str = "io.cilium.k8s.namespace.labels.";
+/// Label of the workloads in a namespace that is not global, with the value `false`. No peer sees their identities or addresses.
+pub const LOCAL_LABEL: &str = "io.cilium.k8s.namespace.labels.clustermesh.cilium.io/global";
 
 /// One label.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -9,7 +9,7 @@ use clustermesh_api::encryption::{EncryptionMode, EncryptionSettings};
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{CACHE_PREFIX, prefix_end};
 use clustermesh_api::manifest::{EXPORT_ANNOTATION, ManifestKind, StoredService};
-use clustermesh_api::records::{ClusterConfig, Node};
+use clustermesh_api::records::{ClusterConfig, EndpointSlice, HOST_BY_NODES, Node};
 use clustermesh_api::{IdentitySplit, Kind, RecordKey};
 use clustermesh_client::Client;
 use clustermesh_kubernetes_admin::access::Installation;
@@ -158,6 +158,35 @@ impl<'a> Cluster<'a> {
                 };
                 Vec::from_iter(BTreeSet::from_iter(guests.map(guest)))
             }
+            Change::GuardedHosts => {
+                let mut found = self
+                    .services(|of| !of.status.exported_hosts.is_empty())
+                    .await?;
+                found.extend(self.hosts_of_peers().await?);
+                found
+            }
+            Change::LocalPodsHidden => match self.chart.filter(|_| !self.status.peers.is_empty()) {
+                Some(chart) => chart.local_namespaces().await?,
+                None => Vec::new(),
+            },
+            Change::ChainedGateways
+                if policy::chained_nodes(client, own, self.split)
+                    .await?
+                    .is_empty() =>
+            {
+                Vec::new()
+            }
+            Change::ChainedGateways => self.routes().await?,
+            Change::GuardedPodNetworks => {
+                let with_networks =
+                    |of: &&Node| of.cluster != own && of.pod_networks().next().is_some();
+                let peers = self
+                    .nodes
+                    .iter()
+                    .filter(with_networks)
+                    .map(|node| member(node, own));
+                Vec::from_iter(BTreeSet::from_iter(peers))
+            }
             // The store has no trace of these three.
             Change::StrictWait => vec!["scripts that call it".to_owned()],
             Change::ServiceFields => if_any(
@@ -194,6 +223,26 @@ impl<'a> Cluster<'a> {
         let names = services.filter(is_affected).map(|of| of.object.metadata);
         Ok(names
             .map(|of| format!("Service {}/{}", of.namespace, of.name))
+            .collect())
+    }
+
+    async fn hosts_of_peers(&self) -> Result<BTreeSet<String>> {
+        let listed = self
+            .client
+            .list_prefix(&format!("{CACHE_PREFIX}{}/v1/", Kind::EndpointSlices));
+        let kvs = listed.collect(RECORDS_MAX).await?.kvs.into_iter();
+        let slices = kvs.filter_map(|kv| EndpointSlice::decode(&kv.value).ok());
+        let name = |of: EndpointSlice| {
+            Some(format!(
+                "the clients of {}/{} in {}",
+                of.namespace,
+                of.service_name()?,
+                of.cluster
+            ))
+        };
+        Ok(slices
+            .filter(|of| of.is_of_host(HOST_BY_NODES))
+            .filter_map(name)
             .collect())
     }
 

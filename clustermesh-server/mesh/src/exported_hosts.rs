@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use clustermesh_api::connector::choose_port;
-use clustermesh_api::keys::STORED_SERVICES_PREFIX;
+use clustermesh_api::keys::{PEER_VIEWS_PREFIX, STORED_SERVICES_PREFIX};
 use clustermesh_api::limits::{MAX_EXPORTED_PORTS, MAX_EXPORTED_PORTS_PER_NAMESPACE};
 use clustermesh_api::manifest::{
-    EndpointPort, ExportedHost, ExportedPort, ServiceEndpoints, StoredService,
+    EndpointPort, ExportedHost, ExportedPort, PeerViewManifest, ServiceEndpoints, StoredService,
 };
 use clustermesh_api::records::{AddressType, Node};
 use ipnetwork::IpNetwork;
@@ -232,6 +232,21 @@ impl Export<'_> {
     }
 }
 
+/// The peers that do not see a Service. A view that cannot be read shows nothing.
+fn hidden_from(draft: &mut Draft<'_>, service: &StoredService) -> Vec<String> {
+    draft.guard_prefix(PEER_VIEWS_PREFIX);
+    let metadata = &service.object.metadata;
+    let shows = |view: PeerViewManifest| {
+        view.spec
+            .shows_service(&metadata.namespace, &metadata.labels)
+    };
+    let views = draft.list(PEER_VIEWS_PREFIX.as_bytes()).into_iter();
+    views
+        .filter(|kv| !PeerViewManifest::decode(&kv.value).is_ok_and(shows))
+        .map(|kv| String::from_utf8_lossy(&kv.key[PEER_VIEWS_PREFIX.len()..]).into_owned())
+        .collect()
+}
+
 /// Brings the exported hosts in a Service's status in line with its manifest. Hosts that stay keep their ports.
 pub(crate) fn decide(
     draft: &mut Draft<'_>,
@@ -258,6 +273,10 @@ pub(crate) fn decide(
     }
     let mut hosts = export.hosts;
     hosts.sort_by_key(|host| host.address);
+    service.status.hidden_from = match hosts.is_empty() {
+        true => Vec::new(),
+        false => hidden_from(draft, service),
+    };
     service.status.exported_hosts = hosts;
     service.status.export_refusal = refused.first_key_value().map(|(address, refusal)| {
         let others = match refused.len() - 1 {
@@ -268,7 +287,7 @@ pub(crate) fn decide(
     });
 }
 
-/// Decides anew for all stored Services, because the ranges may have changed since they were applied.
+/// Decides anew for all stored Services, because the ranges or the PeerViews may have changed since they were applied.
 pub fn review(draft: &mut Draft<'_>, settings: &ClusterSettings) {
     for (key, mut service) in services_with(draft, b"\"endpoints\"") {
         let before = service.status.clone();

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use clustermesh_api::keys::{HAS_LOCAL_WORKLOADS_KEY, STORED_SERVICES_PREFIX};
 use clustermesh_api::limits::MAX_MANIFESTS_PER_APPLY;
 use clustermesh_api::manifest::{
     AddressRange, KIND_EVACUATION, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD, Manifest, ManifestError,
     ManifestKind, ServiceManifest, ServiceStatus, StoredService, StoredWorkload, WorkloadManifest,
     WorkloadStatus,
 };
-use clustermesh_api::records::{IdentityError, IpIdentityPair};
+use clustermesh_api::records::{IdentityError, IpIdentityPair, LOCAL_LABEL};
 use clustermesh_rpc::v1::object_outcome::Action;
 use clustermesh_rpc::v1::{ObjectOutcome, ObjectRef};
 
@@ -227,6 +228,11 @@ pub fn plan_apply_parsed(
             }
             Manifest::CloudNode(machine) => cloud::apply(&mut draft, settings, machine)
                 .map_err(|source| ApplyError::Allocate { object, source }),
+            view @ Manifest::PeerView(_) => {
+                let outcome = apply_plain(&mut draft, &view);
+                review_exports(&mut draft, settings);
+                Ok(outcome)
+            }
             plain => Ok(apply_plain(&mut draft, &plain)),
         };
         match outcome {
@@ -387,6 +393,9 @@ pub(crate) fn apply_workload(
             object: object(),
             source,
         })?;
+    if manifest.metadata.labels.contains_key(LOCAL_LABEL) {
+        store(draft, HAS_LOCAL_WORKLOADS_KEY.into(), "true".into());
+    }
     let stored = StoredWorkload {
         object: manifest,
         status: WorkloadStatus { identity: number },
@@ -506,6 +515,12 @@ pub(crate) fn apply_plain(draft: &mut Draft<'_>, manifest: &Manifest) -> ObjectO
     }
 }
 
+/// Makes a changed PeerView hold for the exported hosts, also for those of a Service that is applied meanwhile.
+fn review_exports(draft: &mut Draft<'_>, settings: &ClusterSettings) {
+    draft.guard_prefix(STORED_SERVICES_PREFIX);
+    exported_hosts::review(draft, settings);
+}
+
 fn stored_service(
     reader: &dyn Reader,
     key: &Bytes,
@@ -579,6 +594,12 @@ fn delete(
         }
         ManifestKind::LoadBalancerIp => return Ok(load_balancer::delete(draft, namespace, name)),
         ManifestKind::Evacuation => return Ok(evacuation::delete(draft, settings, name)),
+        ManifestKind::PeerView => {
+            draft.guard(key.clone());
+            let existed = draft.delete(key);
+            review_exports(draft, settings);
+            return Ok(existed);
+        }
         ManifestKind::CloudNode => {
             return cloud::delete(draft, settings, name).map_err(|source| ApplyError::Allocate {
                 object: object(),

@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clustermesh_api::keys::{Kind, RecordKey, STATE_PREFIX};
 use clustermesh_api::manifest::PeerViewSpec;
-use clustermesh_api::records::{ClusterService, EndpointSlice, Identity, IpIdentityPair};
+use clustermesh_api::records::{
+    ClusterService, EndpointSlice, Identity, IpIdentityPair, LOCAL_LABEL,
+};
 
 /// Whether a view shows a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +34,7 @@ impl Visibility {
 /// Decides about one record. `identity` returns the stored record of one of this cluster's identities.
 ///
 /// Only records that this cluster shares can be hidden. A peer always needs the other ones: configuration, canaries and
-/// heartbeat.
+/// heartbeat. No view shows the workloads of a local namespace.
 #[must_use]
 pub fn visibility(
     view: &PeerViewSpec,
@@ -64,7 +66,10 @@ pub fn visibility(
     };
     let is_identity_shown = |identity: &Identity| {
         let mut wanted = view.selector.iter();
-        of_namespace(identity.namespace().unwrap_or_default())
+        identity
+            .k8s_label(LOCAL_LABEL)
+            .is_none_or(|value| value != "false")
+            && of_namespace(identity.namespace().unwrap_or_default())
             && wanted.all(|(key, value)| identity.k8s_label(key) == Some(value))
     };
     Visibility::of(match key {
@@ -76,9 +81,9 @@ pub fn visibility(
             // A machine's own address.
             Ok(pair) if pair.k8s_namespace.is_empty() => true,
             Ok(pair) if !of_namespace(&pair.k8s_namespace) => false,
-            Ok(_) if view.selector.is_empty() => true,
             Ok(pair) => match identity(pair.id).as_deref().map(Identity::decode) {
                 Some(Ok(identity)) => is_identity_shown(&identity),
+                _ if view.selector.is_empty() => true,
                 _ => return Visibility::Unknown,
             },
             Err(_) => false,
@@ -144,6 +149,22 @@ mod tests {
             (r#"{"kinds":[]}"#, [n, n, n, n, y]),
         ] {
             assert_eq!(shown(spec), wanted, "{spec}");
+        }
+    }
+
+    #[test]
+    fn no_view_shows_a_pod_of_a_local_namespace() {
+        let labels = format!("k8s:{LOCAL_LABEL}=false;{LABELS}");
+        let identity = |_| Some(Bytes::from(labels.clone()));
+        for spec in ["{}", r#"{"namespaces":["shop"]}"#] {
+            for (key, value) in [
+                ("identities/v1/id/65601", &*labels),
+                ("ip/v1/default/10.1.1.4", POD),
+            ] {
+                let key = format!("{STATE_PREFIX}{key}");
+                let judged = visibility(&limits(spec), key.as_bytes(), value.as_bytes(), &identity);
+                assert_eq!(judged, Visibility::Hidden, "{key}");
+            }
         }
     }
 

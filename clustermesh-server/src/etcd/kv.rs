@@ -34,13 +34,15 @@ impl KvService {
 /// Refuses a transaction of another cluster whose view is limited. The limits apply only where listings and their
 /// events are created. Such a cluster writes nothing, so refusing after the fact does no harm.
 fn check_unlimited(store: &Store, caller: &Caller) -> Result<(), Status> {
-    match caller.peer().map(|cluster| store.peer_view(cluster)) {
-        Some(Ok((Some(_), _))) => Err(Status::permission_denied(format!(
-            "{PERMISSION_DENIED}: a cluster that a PeerView limits can read only with Range and Watch"
-        ))),
-        Some(Err(error)) => Err(error),
-        _ => Ok(()),
+    let Some(cluster) = caller.peer() else {
+        return Ok(());
+    };
+    if store.peer_view(cluster)?.0.is_some() || store.default_view().0.is_some() {
+        return Err(Status::permission_denied(format!(
+            "{PERMISSION_DENIED}: a cluster that a PeerView or a local namespace limits can read only with Range and Watch"
+        )));
     }
+    Ok(())
 }
 
 #[tonic::async_trait]

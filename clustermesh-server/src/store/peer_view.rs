@@ -4,7 +4,7 @@ use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::mvcc::{Event, KeyValue};
 use clustermesh_api::etcd::rpc::{RangeRequest, RangeResponse};
-use clustermesh_api::keys::{Origin, PEER_VIEWS_PREFIX, RecordKey};
+use clustermesh_api::keys::{HAS_LOCAL_WORKLOADS_KEY, Origin, PEER_VIEWS_PREFIX, RecordKey};
 use clustermesh_api::manifest::{ManifestKind, PeerViewManifest, PeerViewSpec};
 use clustermesh_core::{
     EventKind, KvError, State, StoredEvent, Version, is_in_key_order, passes_revisions,
@@ -33,6 +33,10 @@ pub fn peer_view_key(cluster: &str) -> Bytes {
     ManifestKind::PeerView.key("", cluster).to_bytes().into()
 }
 
+fn has_local_workloads(state: &State) -> bool {
+    state.get(HAS_LOCAL_WORKLOADS_KEY.as_bytes()).is_some()
+}
+
 /// Limits that stand for one peer.
 #[derive(Debug, Clone)]
 pub struct PeerView {
@@ -53,6 +57,24 @@ impl Store {
         let (stored, revision) = self.read(|state| (state.get(&key), state.revision()));
         let view = stored.map(|stored| self.decode_view(&stored)).transpose()?;
         Ok((view, revision))
+    }
+
+    /// The limits of a peer without a PeerView. `None`: up to the returned revision, there was nothing to hide from it.
+    #[must_use]
+    pub fn default_view(&self) -> (Option<PeerView>, i64) {
+        let (is_needed, revision) =
+            self.read(|state| (has_local_workloads(state), state.revision()));
+        (
+            is_needed.then(|| self.view_of(PeerViewSpec::default())),
+            revision,
+        )
+    }
+
+    fn view_of(&self, limits: PeerViewSpec) -> PeerView {
+        PeerView {
+            store: self.clone(),
+            limits,
+        }
     }
 
     /// Refuses a peer whose certificate names no cluster, if there are any views: each could be meant for it. Without
@@ -77,10 +99,7 @@ impl Store {
 
     fn decode_view(&self, stored: &KeyValue) -> Result<PeerView, Status> {
         match PeerViewManifest::decode(&stored.value) {
-            Ok(manifest) => Ok(PeerView {
-                store: self.clone(),
-                limits: manifest.spec,
-            }),
+            Ok(manifest) => Ok(self.view_of(manifest.spec)),
             Err(error) => {
                 let key = String::from_utf8_lossy(&stored.key);
                 tracing::error!(
@@ -109,18 +128,21 @@ impl Store {
             self.check_named(cluster)?;
             // View and revision are of one state: who watches from there on hears of the next view.
             let read = |state: &State| match state.get(&key) {
-                Some(stored) => Ok(stored),
-                None => Err(state.range(request)),
+                None if !has_local_workloads(state) => Err(state.range(request)),
+                stored => Ok(stored),
             };
             let (read, revision) = self.read_range(request, read).await?;
             let found = match read {
                 Ok(_) if !is_in_key_order(request) => {
                     return Err(Status::unimplemented(
-                        "clustermesh: a cluster that a PeerView limits can list records only in the order of keys",
+                        "clustermesh: a cluster that a PeerView or a local namespace limits can list records only in the order of keys",
                     ));
                 }
                 Ok(stored) => {
-                    let view = self.decode_view(&stored)?;
+                    let view = match stored {
+                        Some(stored) => self.decode_view(&stored)?,
+                        None => self.view_of(PeerViewSpec::default()),
+                    };
                     view.range(request, revision).await
                 }
                 Err(everything) => everything,

@@ -44,6 +44,9 @@ pub const INGRESS_MARK: u32 = 0x158;
 /// it loses the mark.
 pub const FROM_PROXY_MARK: u32 = 0x159;
 
+/// Conntrack mark of a host's own connections to an encrypted pod. They never go on in clear text when that pod is gone.
+pub const ENCRYPTED_FLOW_MARK: u32 = 0x15a;
+
 /// `SO_MARK` of a machine's connections to servers and relays. They take no egress gateway, or the machine could not learn
 /// of a new one.
 pub const CONTROL_MARK: u32 = 0x1d3;
@@ -206,6 +209,7 @@ const _: () = {
             (DNS_UPSTREAM_MARK, 1),
             (INGRESS_MARK, 1),
             (FROM_PROXY_MARK, 1),
+            (ENCRYPTED_FLOW_MARK, 1),
             (CONTROL_MARK, 1),
             (TO_GATEWAY_MARK, 1),
             (LEAVES_HERE_MARK, 1 << u8::BITS),

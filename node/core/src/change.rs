@@ -69,6 +69,8 @@ pub enum Change {
         spiffe_roots: Option<Roots>,
         /// The spare tunnel addresses that it has given to nodes of this cluster.
         spares: clustermesh_api::stand_in::Spares,
+        /// The ranges of its nodes' pod CIDRs, as this cluster knows them.
+        pod_ranges: Box<[IpNetwork]>,
     },
     /// The addresses that a cloud delivers to a node of this cluster.
     CloudNode {

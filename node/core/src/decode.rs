@@ -331,6 +331,7 @@ fn legacy_groups(service: &records::ClusterService) -> Vec<EndpointGroup> {
                 endpoints: vec![endpoint],
                 hostnames: Vec::new(),
                 is_by_nodes: false,
+                host: None,
             }),
         }
     }
@@ -381,6 +382,10 @@ fn slice_record(slice: &records::EndpointSlice) -> Result<SliceRecord, String> {
             endpoints,
             hostnames,
             is_by_nodes: slice.is_of_host(records::HOST_BY_NODES),
+            host: slice
+                .annotations
+                .get(records::HOST_LABEL)
+                .and_then(|json| serde_json::from_str(json).ok()),
         },
     })
 }
@@ -475,6 +480,7 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
         translates: annotations.translates,
         health_port: spec.health_check_node_port,
         exported_hosts: stored.status.exported_hosts.clone(),
+        hidden_from: stored.status.hidden_from.clone(),
     }
 }
 

@@ -1,9 +1,11 @@
 //! Hosts without an agent that this cluster exports. Other clusters connect to a port of a node's router address, and DNAT leads there.
 //!
 //! Every node forwards, so connections last when the choice of nodes changes. Only a few nodes check each host, and other clusters
-//! use those that find it ready.
+//! use those that find it ready. A port is open only to the [senders] that the PeerViews and the host's policies admit.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub mod senders;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -16,6 +18,7 @@ use ipnetwork::IpNetwork;
 use crate::endpoints::readiness::{Job, Look, Target, Wanted};
 use crate::hashes::weight;
 use crate::records::{DeclaredCheck, NodeRecord, PROTOCOL_TCP, PROTOCOL_UDP, ServiceDeclaration};
+use senders::Senders;
 
 /// Nodes that check one host, and so carry its connections.
 pub const CARRIERS: usize = 3;
@@ -55,7 +58,7 @@ fn router_for(routers: &[IpAddr], host: IpAddr) -> Option<IpAddr> {
         .find(|router| router.is_ipv4() == host.is_ipv4())
 }
 
-const fn number(protocol: Protocol) -> u8 {
+pub(crate) const fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => PROTOCOL_TCP,
         Protocol::Udp => PROTOCOL_UDP,
@@ -73,8 +76,10 @@ pub struct Exports {
     pub refused: BTreeSet<Target>,
     /// The hosts within this cluster's pod networks, and whether a pod has that address.
     pub among_pods: BTreeMap<IpAddr, bool>,
-    /// The pod CIDRs of this cluster's nodes.
-    pub own_pods: Vec<IpNetwork>,
+    /// The ports of the router addresses, by who may use them.
+    pub open_to: BTreeMap<Senders, BTreeSet<u16>>,
+    /// The identities whose pods are listed there one by one.
+    pub named: HashSet<u32>,
 }
 
 impl Exports {
@@ -103,7 +108,7 @@ impl Exports {
             let at = |address| Target {
                 address,
                 port: port.router_port,
-                protocol: number(port.protocol),
+                protocol: protocol_number(port.protocol),
             };
             if is_of_mesh {
                 self.refused.extend(is_carrier.then(|| at(router)));
@@ -118,13 +123,18 @@ impl Exports {
         }
     }
 
+    /// Whether a sender may use a port of a router address.
+    #[must_use]
+    pub fn admits(&self, sender: IpAddr, port: u16) -> bool {
+        let mut groups = self.open_to.iter();
+        groups.any(|(senders, ports)| ports.contains(&port) && senders::has(senders, sender))
+    }
+
     /// `None` if there is nothing to forward. The masquerade table gives these connections the node's address.
     ///
-    /// This cluster's pods get no DNAT, because their egress policies may allow nodes and deny the host. `local_pods` are this node's.
-    /// Pods of another CNI plugin never come by our devices.
+    /// This cluster's pods and VMs get no DNAT, because their egress policies may allow nodes and deny the host.
     #[must_use]
-    pub fn table(&self, id: TableId, local_pods: &[IpNetwork]) -> Option<Table> {
-        let own_pods = BTreeSet::from_iter(self.own_pods.iter().chain(local_pods).copied());
+    pub fn table(&self, id: TableId) -> Option<Table> {
         let ports = self.forwarded.iter().map(|(at, host)| {
             let protocol = if at.protocol == PROTOCOL_UDP {
                 Udp
@@ -137,12 +147,19 @@ impl Exports {
                 .dnat(*host)
         });
         let routers = BTreeSet::from_iter(self.forwarded.keys().map(|at| at.address));
-        let arriving = routers.iter().map(|router| {
-            Rule::new()
-                .iif(OWN_DEVICES)
-                .address(Destination, *router)
-                .address_not_in(Source, Ip::of(*router), own_pods.iter().copied())
-                .goto("hosts")
+        let arriving = routers.iter().flat_map(|router| {
+            self.open_to.iter().map(|(senders, ports)| {
+                Rule::new()
+                    .iif(OWN_DEVICES)
+                    .address(Destination, *router)
+                    .ports(
+                        &[Tcp, Udp],
+                        Destination,
+                        &Vec::from_iter(ports.iter().copied()),
+                    )
+                    .address_in(Source, Ip::of(*router), senders.iter().copied())
+                    .goto("hosts")
+            })
         });
         (!routers.is_empty()).then(|| Table {
             id,
@@ -181,7 +198,7 @@ fn jobs(service: &ServiceDeclaration, host: &ExportedHost, port: &ExportedPort) 
             .filter(|_| port.protocol == Protocol::Udp);
         looks.extend([port].into_iter().chain(witness).map(|port| Look::Port {
             port: port.port,
-            protocol: number(port.protocol),
+            protocol: protocol_number(port.protocol),
         }));
     }
     let address = host.address;
@@ -242,7 +259,7 @@ mod tests {
         );
         nodes.mesh.insert(host.into());
         let found = Exports::new([service(host)].iter(), &nodes);
-        assert!(found.checked.is_empty() && found.table(TableId::inet("t"), &[]).is_none());
+        assert!(found.checked.is_empty() && found.table(TableId::inet("t")).is_none());
         assert_eq!(found.refused.len(), 2);
     }
 

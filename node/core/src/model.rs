@@ -351,6 +351,7 @@ impl Model {
                 evacuates,
                 spiffe_roots,
                 spares,
+                pod_ranges,
             } => {
                 self.set_spiffe_roots(&name, spiffe_roots);
                 self.mesh_changed = true;
@@ -361,6 +362,7 @@ impl Model {
                 self.apply_cluster(&name, config);
                 self.set_spares(&name, spares);
                 if let Some(source) = self.source(&name) {
+                    self.sources.set_pod_ranges(source, pod_ranges);
                     for evacuated in self.sources.set_orders(source, evacuates) {
                         self.services.mark_source(evacuated);
                         // A drain alone changes no map.

@@ -14,6 +14,7 @@ mod cilium;
 mod cluster;
 mod compile;
 mod denied;
+mod exported;
 mod gateway;
 mod host;
 mod judge;
@@ -59,10 +60,11 @@ pub use cilium::CiliumRules;
 pub use cluster::TierSpec;
 pub use clustermesh_proxy_core::policy::{DryRun, Finding, Grant, HttpSample, Sample};
 pub use compile::{
-    Compiled, Compiler, DnsRules, DnsServer, HOST_ADDRESSES_PER_IDENTITY_MAX, KnownPort,
+    Compiled, Compiler, DnsRules, DnsServer, HOST_ADDRESSES_PER_IDENTITY_MAX, KnownPort, PeerHost,
     PolicyGateway, RANGES_PER_IDENTITY_MAX, Room, TooLarge, further_address_key,
 };
 pub use denied::DeniedCalls;
+pub(crate) use exported::{HostGuard, HostGuards};
 pub use gateway::{GatewayRules, Identities, Owners};
 pub use host::{HOST_LOG_AUDITED, HOST_LOG_GROUP, Host, HostMode, HostSets, OwnTraffic};
 pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};

@@ -234,6 +234,8 @@ pub struct EndpointGroup {
     pub hostnames: Vec<(IpAddr, Box<str>)>,
     /// The addresses are those of nodes, which forward only these ports to an exported host.
     pub is_by_nodes: bool,
+    /// That host, by its cluster's word. Servers of 0.3.0 do not name it.
+    pub host: Option<Box<ExportedHost>>,
 }
 
 /// A port of a backend.
@@ -338,6 +340,8 @@ pub struct ServiceDeclaration {
     pub health_port: Option<u16>,
     /// Hosts without an agent that other clusters reach through this cluster's nodes.
     pub exported_hosts: Vec<ExportedHost>,
+    /// The peers that must not reach them.
+    pub hidden_from: Vec<String>,
 }
 
 impl ServiceDeclaration {

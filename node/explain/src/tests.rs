@@ -92,6 +92,7 @@ fn slice(cluster: &str, address: &str) -> Change {
                 }],
                 hostnames: Vec::new(),
                 is_by_nodes: false,
+                host: None,
             },
         })),
     }
@@ -118,6 +119,7 @@ fn shared() -> Vec<Change> {
         evacuates: Box::default(),
         spiffe_roots: None,
         spares: Default::default(),
+        pod_ranges: Box::default(),
     };
     vec![
         config("east", 1),

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clustermesh_api::IdentitySplit as ApiSplit;
 use clustermesh_api::stand_in::tunnel_address;
+use clustermesh_conditions::catalogue::wireguard::KILL_SWITCH_MISSING;
 use clustermesh_ebpf::Datapath;
 use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION};
 use clustermesh_node_core::decode::Decoder;
@@ -145,6 +146,16 @@ impl MainLoop {
         heartbeats: Heartbeats,
         startup: &Startup,
     ) -> anyhow::Result<Self> {
+        let config = &handles.node.config;
+        // The agent's device is missing only after a boot.
+        if config.encryption.is_on() && nix::net::if_::if_nametoindex(host::HOST_DEVICE).is_err() {
+            let armed = host::arm_at_boot(&config.state_dir);
+            let failure = "cannot restore the kill switch of the last run";
+            handles
+                .node
+                .findings
+                .note(&KILL_SWITCH_MISSING, &armed, failure);
+        }
         let pair = handles.ensure_devices().await?;
         let underlay = handles.node.signals.underlay.borrow().clone();
         // In reduced mode, the tunnel's nftables rules stand in for network policies.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use clustermesh_conditions::catalogue::wireguard::KILL_SWITCH_MISSING;
 use clustermesh_nftables::{Batch, Ip, TableId};
 use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::encryption::kill_switch::{Carrier, Rules};
+use clustermesh_node_core::encryption::kill_switch::{Carrier, PodRanges, Rules};
 use clustermesh_node_core::host_routes::overlap;
 use clustermesh_node_core::masquerade::Members;
 use ipnetwork::IpNetwork;
@@ -54,6 +54,7 @@ impl ExceptionGuard {
             versions: Ip::BOTH.into(),
             services: Vec::new(),
             confined: Vec::new(),
+            ranges: PodRanges::default(),
             carrier: Carrier::Programs(HOST_DEVICE),
         };
         let batch = match wanted.is_empty() {

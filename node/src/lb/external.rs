@@ -342,6 +342,7 @@ mod tests {
                 .collect(),
             hostnames: Vec::new(),
             is_by_nodes: false,
+            host: None,
         };
         [
             Change::Service {

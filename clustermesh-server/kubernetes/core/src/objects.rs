@@ -392,6 +392,9 @@ impl Objects {
         };
         Some(manifest.map(|mut manifest| {
             translate::keep_local(&mut manifest, &self.cluster);
+            if let Some(labels) = self.namespaces.get(&key.namespace) {
+                translate::label_hosts(&mut manifest, labels);
+            }
             manifest.to_json()
         }))
     }

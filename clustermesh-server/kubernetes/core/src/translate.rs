@@ -193,6 +193,18 @@ pub fn in_namespace(
     checked(Manifest::Workload(workload))
 }
 
+/// Gives a Service that may export hosts the labels of its namespace, by which cluster-wide policies select those hosts.
+pub fn label_hosts(manifest: &mut Manifest, namespace: &Labels) {
+    if let Manifest::Service(service) = manifest
+        && !service.spec.endpoints.is_empty()
+        && service.service_annotations().shared
+    {
+        let own = &mut service.metadata.labels;
+        own.retain(|key, _| !key.starts_with(clustermesh_api::records::NAMESPACE_LABELS_PREFIX));
+        own.extend(labels::of_namespace(namespace.clone()));
+    }
+}
+
 /// Translates a service for the mesh. Services that are not global are in the mesh, too, where it can serve them. So
 /// their backends see the pods' own addresses, and policies know who talks.
 ///

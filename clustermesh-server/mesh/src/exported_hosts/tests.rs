@@ -117,3 +117,31 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_status_names_the_peers_whose_view_hides_the_service() {
+    let view = |name: &str, spec| {
+        let view = json!({"apiVersion": "clustermesh.io/v1", "kind": "PeerView", "metadata": {"name": name}, "spec": spec});
+        Bytes::from(view.to_string())
+    };
+    let mut lab = lab(&["198.51.100.0/24"]);
+    lab.apply(&[
+        view("c2", json!({"namespaces": ["other"]})),
+        view("c3", json!({"namespaces": ["shop"]})),
+    ]);
+    lab.apply(&[of_hosts("db", &["198.51.100.7"])]);
+    assert_eq!(status(&lab, "db").hidden_from, ["c2"]);
+    lab.apply(&[
+        view("c3", json!({"selector": {"tier": "public"}})),
+        view("c4", json!({"kinds": []})),
+    ]);
+    assert_eq!(status(&lab, "db").hidden_from, ["c2", "c3", "c4"]);
+    let gone = clustermesh_rpc::v1::ObjectRef {
+        kind: "PeerView".to_owned(),
+        namespace: String::new(),
+        name: "c2".to_owned(),
+    };
+    let plan = crate::manifests::plan_delete(&lab.reader, &lab.settings, &[gone], 0);
+    commit(&mut lab.reader, plan.unwrap());
+    assert_eq!(status(&lab, "db").hidden_from, ["c3", "c4"]);
+}

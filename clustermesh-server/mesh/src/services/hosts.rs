@@ -258,15 +258,17 @@ fn slice(
     endpoint.node_name.take_if(|_| index.is_none());
     let ports: Vec<EndpointPort> = way.ports.iter().map(render::slice_port).collect();
     let reason = reasons::joined(way.backend.reason.as_deref().into_iter());
+    let behind = index.and_then(|_| serde_json::to_string(host).ok());
+    let annotations = [(NOT_READY_ANNOTATION, reason), (HOST_LABEL, behind)].into_iter();
     let slice = EndpointSlice {
         cluster: settings.name.clone(),
         cluster_id: settings.id,
         namespace: metadata.namespace.clone(),
         name,
         labels,
-        annotations: BTreeMap::from_iter(
-            reason.map(|text| (NOT_READY_ANNOTATION.to_owned(), text)),
-        ),
+        annotations: annotations
+            .filter_map(|(key, text)| Some((key.to_owned(), text?)))
+            .collect(),
         address_type: family.to_owned(),
         endpoints: vec![endpoint],
         ports,

@@ -161,7 +161,10 @@ impl WatchTask {
 
     /// Sends a revision's events, together with those of later revisions that are ready.
     async fn events(&mut self, first: WatchEvents) -> Result<(), Gone> {
-        let view = self.limits.as_ref().and_then(|limits| limits.view.clone());
+        let (view, valid_until) = match &self.limits {
+            Some(PeerLimits { view: None, .. }) => self.store.default_view(),
+            limits => (limits.as_ref().and_then(|of| of.view.clone()), i64::MAX),
+        };
         let mut batch = Batch::new(match view {
             Some(_) => self.wanted.to_judge(),
             None => self.wanted,
@@ -180,7 +183,7 @@ impl WatchTask {
             if limits.is_none_or(|limits| revision >= limits.first_revision) {
                 batch.push(group);
             }
-            if batch.bytes() >= STREAM_MESSAGE_TARGET_BYTES {
+            if batch.bytes() >= STREAM_MESSAGE_TARGET_BYTES || revision >= valid_until {
                 break;
             }
             match self.watcher.next().now_or_never() {

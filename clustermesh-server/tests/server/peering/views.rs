@@ -70,6 +70,37 @@ async fn next(stream: &mut WatchStream) -> WatchResponse {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_peer_without_a_view_gets_no_identity_of_a_local_namespace() {
+    let pki = Pki::new();
+    let (cluster, operator) = with_a_node(&pki).await;
+    let peer = cluster.client(pki.issue("peer", "c2", "remote-c1"));
+    let mut stream = watch(&peer, 0).await;
+    let local = serde_json::json!({clustermesh_api::records::LOCAL_LABEL: "false"});
+    for (namespace, labels) in [("internal", local), ("public", serde_json::json!({}))] {
+        let metadata = serde_json::json!({"namespace": namespace, "name": "p", "labels": labels});
+        let workload = serde_json::json!({"apiVersion": "clustermesh.io/v1", "kind": "Workload", "metadata": metadata});
+        operator
+            .apply(vec![workload.to_string().into()], false)
+            .await
+            .unwrap();
+    }
+    let first = next(&mut stream).await.events.remove(0).kv.unwrap();
+    assert!(
+        String::from_utf8_lossy(&first.value).contains("=public;"),
+        "{first:?}"
+    );
+    let has = async |client, text| {
+        seen(client)
+            .await
+            .0
+            .values()
+            .any(|value| value.contains(text))
+    };
+    assert!(has(&operator, "=internal;").await && has(&peer, "=public;").await);
+    assert!(!has(&peer, "=internal;").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_peer_lists_and_watches_only_what_its_view_shows() {
     let pki = Pki::new();
     let (cluster, operator) = with_a_node(&pki).await;

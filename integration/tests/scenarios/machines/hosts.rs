@@ -22,7 +22,6 @@ use tokio::process::Command;
 
 use super::joining::line;
 use crate::network::failover::resets::Idle;
-use crate::verdict::Drops;
 
 /// The port of the hosts. The Service has another.
 pub const PORT: u16 = 5_432;
@@ -159,9 +158,16 @@ async fn the_policy_opens_one_service(
     b.apply(&service("other", &[])).await?;
     let to = format!("{}:80", b.service_address(NAMESPACE, "other", false).await?);
     until_served(|| b.node(0).traffic_command(), &to, hosts, nodes).await?;
-    Drops::at(b.node(0).bpffs())
-        .check_pod(client, &to, false)
-        .await?;
+    // The node may run a release whose maps differ, so its metrics count the drops.
+    let before = b.node(0).drops("policy-denied").await?;
+    let mut probe = client.traffic_command();
+    let tried = run(probe.args(["reach", "--timeout-ms=1000", "--tcp", &to])).await?;
+    let tried: Value = serde_json::from_slice(&tried.stdout)?;
+    ensure!(tried["tcp"] == json!([]), "{tried}");
+    until("the policy has dropped the connection", || async {
+        Ok((b.node(0).drops("policy-denied").await? > before).then_some(()))
+    })
+    .await?;
     for cluster in [a, b] {
         cluster
             .run_cli(&["delete", "service", "shop/other"])

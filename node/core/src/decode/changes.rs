@@ -23,6 +23,9 @@ use crate::records::{AddressOwner, ClusterConfig, ClusterName, PodName, Workload
 use crate::refused::{Reason, Refusal};
 use crate::spiffe::Roots;
 
+/// The pod ranges of one peer that the kill switch takes.
+const POD_RANGES_MAX: usize = 64;
+
 impl Decoder {
     /// Returns the change; no record means that it was deleted. Records that this node reads elsewhere change nothing.
     pub(super) fn change(&self, key: RecordKey, record: Option<Record>) -> Result<Change, Refusal> {
@@ -303,6 +306,18 @@ impl Decoder {
             .filter(|(_, spare)| SPARE_TUNNEL_ADDRESSES.contains(**spare))
             .map(|(real, spare)| (*real, *spare))
             .collect();
+        let pod_ranges = match &record {
+            Some(Record::ClusterConfig(config)) if cluster != &*self.cluster => {
+                let rewritten = config
+                    .extension
+                    .as_ref()
+                    .and_then(|of| of.rewritten.as_ref());
+                let real = config.addressing().into_iter().flat_map(|of| &of.pod_cidrs);
+                let as_known = |range: &_| rewritten.map_or(*range, |how| how.pods.network(*range));
+                real.take(POD_RANGES_MAX).map(as_known).collect()
+            }
+            _ => Box::default(),
+        };
         let config = match record {
             Some(Record::ClusterConfig(config)) => Some(ClusterConfig {
                 id: u16::try_from(config.id).unwrap_or(0),
@@ -322,6 +337,7 @@ impl Decoder {
             evacuates,
             spiffe_roots,
             spares,
+            pod_ranges,
         }
     }
 

@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use clustermesh_ebpf_abi::{DNS_PORT, ENCRYPTED_FLOW_MARK, MARK_MASK};
 use clustermesh_nftables::End::{Destination, Source};
-use clustermesh_nftables::Protocol::Udp;
-use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table, TableId, priority};
+use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
+use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Table, TableId, ct, priority, tcp};
 use ipnetwork::IpNetwork;
 
 use crate::masquerade::{ADDRESSES, Members, RANGES};
@@ -30,6 +31,55 @@ pub enum Carrier {
     },
 }
 
+/// The ranges in which encrypted clusters have their pods.
+///
+/// An address there that has no record may be a deleted pod's, a pod's whose record is late, or another host's. So the host's routes
+/// still lead there, but they carry only what cannot be meant for a pod: DNS, ICMP, and TCP after a handshake in clear text, which a
+/// pod's node refuses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PodRanges {
+    /// All of them.
+    pub all: BTreeSet<IpNetwork>,
+    /// Those in which this host and the unencrypted pods have no address.
+    pub foreign: BTreeSet<IpNetwork>,
+}
+
+impl PodRanges {
+    fn to(ranges: &BTreeSet<IpNetwork>) -> [Rule; 2] {
+        Ip::BOTH.map(|ip| Rule::new().address_in(Destination, ip, ranges.iter().copied()))
+    }
+
+    /// Conntrack has seen the host's own flows begin. Those of pods have passed it by, so all but a SYN can be the rest of one.
+    fn chains(&self) -> Vec<Chain> {
+        let into_mesh = Self::to(&self.all).map(|rule| {
+            let unmarked = rule.oif(OWN_DEVICES).ct_mark(MARK_MASK, 0);
+            unmarked.set_ct_mark(MARK_MASK, ENCRYPTED_FLOW_MARK)
+        });
+        let passing = [
+            Rule::new().oif(OWN_DEVICES),
+            Rule::new()
+                .ct_state(ct::ESTABLISHED)
+                .ct_direction(Direction::Reply),
+            Rule::new().ports(&[Udp], Destination, &[DNS_PORT]),
+        ];
+        let payloads = [
+            Rule::new().ip_protocols([Udp as u8, Sctp as u8]),
+            Rule::new()
+                .ip_protocols([Tcp as u8])
+                .ct_state(ct::NEW | ct::INVALID)
+                .not_tcp_flags(tcp::SYN | tcp::ACK, tcp::SYN),
+        ];
+        vec![
+            Chain::filter("sent", Hook::Output, priority::FILTER).with(into_mesh),
+            Chain::regular("unrecorded")
+                .with(passing.map(Rule::accept))
+                .with(payloads.map(|leak| leak.counter().drop())),
+            Chain::filter("forwarded", Hook::Forward, priority::FILTER)
+                .with(Self::to(&self.foreign).map(|rule| rule.goto("unrecorded"))),
+        ]
+    }
+}
+
 /// All that the table depends on, apart from the pod CIDRs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rules {
@@ -41,6 +91,8 @@ pub struct Rules {
     pub services: Vec<IpNetwork>,
     /// Destinations that no packet may leave for, whoever has sent it.
     pub confined: Vec<IpNetwork>,
+    /// Where pods can be that have no record.
+    pub ranges: PodRanges,
     /// How packets get into WireGuard.
     pub carrier: Carrier,
 }
@@ -78,13 +130,22 @@ impl Rules {
         for range in &self.confined {
             leaks.push(Rule::new().address(Destination, *range));
         }
+        let mut chains = Vec::new();
+        if self.only_from.is_some() {
+            let to_ranges = PodRanges::to(&self.ranges.all).into_iter().zip(Ip::BOTH);
+            leaks.extend(to_ranges.map(|(rule, ip)| from_mesh(rule, ip)));
+        } else if !self.ranges.all.is_empty() {
+            leaks.push(Rule::new().ct_mark(MARK_MASK, ENCRYPTED_FLOW_MARK));
+            chains = self.ranges.chains();
+        }
         let chain = Chain::filter("leaving", Hook::Postrouting, priority::FILTER)
             .with([OWN_DEVICES, "lo"].map(|device| Rule::new().oif(device).accept()))
             .with(leaks.into_iter().map(|leak| leak.counter().drop()));
+        chains.push(chain);
         Table {
             id,
             sets: pods.sets(),
-            chains: vec![chain],
+            chains,
         }
     }
 }

@@ -7,13 +7,15 @@ use ipnetwork::IpNetwork;
 
 use super::Model;
 use super::sources::OWN;
-use crate::exported_hosts::{Exports, Nodes};
+use crate::exported_hosts::senders::{self, Peer};
+use crate::exported_hosts::{Exports, Nodes, protocol_number};
 use crate::health::reachability::DeadNodes;
+use crate::policy::HostGuards;
 
 impl Model {
-    /// `routers` are this node's. Reads all nodes, unless no host is exported.
+    /// `routers` are this node's. Without `is_enforced`, policies are only audited. Reads all nodes, unless no host is exported.
     #[must_use]
-    pub fn exports(&self, routers: &[IpAddr], dead: &DeadNodes) -> Exports {
+    pub fn exports(&self, routers: &[IpAddr], dead: &DeadNodes, is_enforced: bool) -> Exports {
         let services = || self.declared_services().map(|(_, service)| service);
         if services().all(|service| service.exported_hosts.is_empty()) {
             return Exports::default();
@@ -43,12 +45,9 @@ impl Model {
                 .mesh
                 .extend(record.pod_cidrs.iter().chain(&record.pod_networks).copied());
         }
-        let (mut pod_networks, mut own_pods) = (BTreeSet::<IpNetwork>::new(), Vec::new());
+        let mut pod_networks = BTreeSet::<IpNetwork>::new();
         for (name, node) in self.nodes.of(OWN) {
             pod_networks.extend(&node.record.pod_networks);
-            if node.record.machine_key.is_none() {
-                own_pods.extend(&node.record.pod_cidrs);
-            }
             if name != own && !dead.contains(cluster, name) {
                 nodes.others.push((name, &node.record));
             }
@@ -68,10 +67,77 @@ impl Model {
         nodes
             .mesh
             .extend(claimed.map(|(address, _)| IpNetwork::from(*address)));
-        Exports {
+        let mut exports = Exports {
             among_pods,
-            own_pods,
             ..Exports::new(services(), &nodes)
+        };
+        self.open_ports(&mut exports, is_enforced);
+        exports
+    }
+
+    fn peers(&self) -> BTreeMap<&str, Peer> {
+        let mut peers = BTreeMap::<&str, Peer>::new();
+        for node in self.remote_nodes().filter(|node| node.source != OWN) {
+            let (peer, record) = (peers.entry(node.cluster).or_default(), node.record);
+            if record.machine_key.is_none() {
+                let addresses = [&record.underlay, &record.routers, &record.health];
+                peer.nodes.extend(addresses.into_iter().flatten());
+            }
+            peer.pod_cidrs.extend(&record.pod_cidrs);
+            peer.pod_networks.extend(&record.pod_networks);
+        }
+        for source in BTreeSet::from_iter(self.remote_nodes().map(|node| node.source)) {
+            if let Some(peer) = peers.get_mut(self.sources.name(source))
+                && let Some(id) = self.sources.cluster_id(source)
+            {
+                let first = self.numbering().anonymous(id);
+                let all = self
+                    .policies()
+                    .subjects
+                    .iter_from(&first)
+                    .map(|(of, _)| *of);
+                let all = all.take_while(|of| self.settings.split.cluster_of(*of) == u32::from(id));
+                peer.identities = all.chain([first]).collect();
+            }
+        }
+        peers
+    }
+
+    /// Decides who may use each port.
+    fn open_ports(&self, exports: &mut Exports, is_enforced: bool) {
+        let services = || {
+            let all = self.declared_services();
+            all.filter(|(_, service)| !service.exported_hosts.is_empty())
+        };
+        let own = (&*self.settings.cluster, self.numbering());
+        let guards = HostGuards::new(self.policies(), own, services().filter(|_| is_enforced));
+        let (peers, mut admitted) = (self.peers(), Vec::new());
+        for (name, service) in services() {
+            let mut by_port = BTreeMap::<(u8, u16), Vec<u16>>::new();
+            for port in service.exported_hosts.iter().flat_map(|host| &host.ports) {
+                let at_hosts = (protocol_number(port.protocol), port.port);
+                by_port.entry(at_hosts).or_default().push(port.router_port);
+            }
+            for ((protocol, port), router_ports) in by_port {
+                let guard = guards.of(name, protocol, port);
+                let admission = senders::admit(&peers, &service.hidden_from, guard);
+                exports.named.extend(&admission.identities);
+                admitted.push((guard, admission, router_ports));
+            }
+        }
+        let pods = match exports.named.is_empty() {
+            true => BTreeMap::new(),
+            false => self.pods_with(&exports.named),
+        };
+        for (guard, mut admission, ports) in admitted {
+            let passing = pods.iter().filter(|(address, identity)| {
+                admission.identities.contains(identity)
+                    && guard.is_none_or(|guard| guard.admits(**identity, **address))
+            });
+            let passing = passing.map(|(address, _)| IpNetwork::from(*address));
+            admission.senders.extend(passing);
+            let open = exports.open_to.entry(admission.senders);
+            open.or_default().extend(ports);
         }
     }
 

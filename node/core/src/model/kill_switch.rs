@@ -8,6 +8,8 @@ use ipnetwork::IpNetwork;
 
 use super::Model;
 use super::nodes::routable;
+use super::sources::OWN;
+use crate::encryption::kill_switch::PodRanges;
 use crate::kernel::tables::ip;
 
 const fn must_encrypt(node: &NodeValue) -> bool {
@@ -26,6 +28,40 @@ impl Model {
             }
         }
         cidrs
+    }
+
+    /// The ranges of the clusters whose nodes must not be sent plaintext. One node speaks for each cluster.
+    #[must_use]
+    pub fn encrypted_pod_ranges(&self) -> PodRanges {
+        let (mut all, mut clear) = (BTreeSet::new(), Vec::new());
+        clear.extend(self.settings.underlay.iter().copied().map(IpNetwork::from));
+        let own = self.nodes.get(OWN, &self.settings.node);
+        clear.extend(own.into_iter().flat_map(|own| &own.record.pod_cidrs));
+        for (source, _) in self.sources.accepted() {
+            let mut nodes = self.nodes.of(source).map(|(_, node)| node);
+            let Some(node) = nodes.find(|of| of.index.is_some() && of.record.machine_key.is_none())
+            else {
+                continue;
+            };
+            let (cidrs, networks) = (&node.record.pod_cidrs, &node.record.pod_networks);
+            let value = node.index.and_then(|index| self.wanted.nodes.get(&index));
+            if !value.is_some_and(must_encrypt) {
+                clear.extend(cidrs.iter().chain(networks));
+                continue;
+            }
+            // The server has checked the node's ranges, but not those that the cluster publishes.
+            let published = self.sources.pod_ranges(source).iter().filter(|range| {
+                range.prefix() >= 8 && cidrs.iter().any(|cidr| range.contains(cidr.ip()))
+            });
+            all.extend(published.chain(networks));
+        }
+        let is_foreign = |range: &IpNetwork| {
+            !clear
+                .iter()
+                .any(|of| of.contains(range.ip()) || range.contains(of.ip()))
+        };
+        let foreign = all.iter().copied().filter(is_foreign).collect();
+        PodRanges { all, foreign }
     }
 
     /// The changes of [`Self::encrypted_pod_cidrs`], with true for those that have come; `None` if the caller must read all.

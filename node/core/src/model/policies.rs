@@ -253,13 +253,17 @@ impl Model {
             self.policies.names_service(service, labels)
         };
         let services = self.services.reached_by(&self.sources, is_named);
-        self.policies.records.names = if !api_server.is_empty() {
-            Arc::new(names.with_api_server(api_server).with_services(services))
-        } else if !services.is_empty() {
-            Arc::new(FqdnCache::clone(names).with_services(services))
-        } else {
-            Arc::clone(names)
-        };
+        let hosts = self.services.peer_hosts();
+        self.policies.records.names =
+            if api_server.is_empty() && services.is_empty() && hosts.is_empty() {
+                Arc::clone(names)
+            } else {
+                let names = match api_server.is_empty() {
+                    true => FqdnCache::clone(names),
+                    false => names.with_api_server(api_server),
+                };
+                Arc::new(names.with_services(services).with_peer_hosts(hosts))
+            };
     }
 
     /// Addresses of the API server, beside kube-proxy. Pods reach them without an egress gateway, as by kube-proxy.
@@ -319,12 +323,13 @@ impl Model {
         equal.map(|(identity, _)| identity).min()
     }
 
-    /// True once after a policy, the labels of an identity, or a node changed. Nodes count only while there are policies.
+    /// True once after a policy, the labels of an identity, or a node changed.
+    ///
+    /// Nodes count without any policy too, because a node is closed to VMs and peers by default.
     pub fn take_policies_changed(&mut self) -> bool {
         let mut has_changed = std::mem::take(&mut self.policies.has_changed);
         has_changed |= std::mem::take(&mut self.policies.have_subjects_changed);
-        let has_policies = !self.policies.records.is_empty() || !self.policies.audited.is_empty();
-        if has_policies && std::mem::take(&mut self.policies.have_nodes_changed) {
+        if std::mem::take(&mut self.policies.have_nodes_changed) {
             has_changed |= self.update_policy_nodes();
         }
         has_changed

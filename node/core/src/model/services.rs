@@ -12,6 +12,7 @@ mod imports;
 mod named;
 mod nat64;
 mod own_traffic;
+mod peer_hosts;
 mod reached;
 mod seen;
 mod serving;
@@ -528,6 +529,8 @@ impl Model {
     ) {
         let services = &mut self.services;
         let key = (source, name.clone());
+        let host = slice.as_ref().and_then(|of| of.group.host.as_deref());
+        self.policies.has_changed |= services.host_of(&key) != host;
         let new = slice.map(|slice| (services.id(slice.service), slice.group));
         let id = new.as_ref().map(|(id, _)| *id);
         let before = match id {

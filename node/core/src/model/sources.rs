@@ -4,6 +4,8 @@ use std::collections::HashMap;
 
 use clustermesh_api::manifest::DRAIN_SECONDS_MAX;
 
+use ipnetwork::IpNetwork;
+
 use crate::records::{ClusterConfig, ClusterName};
 
 /// A source cluster's place in [`Sources`].
@@ -25,6 +27,7 @@ struct Source {
     is_evacuated: bool,
     /// Clusters to which its operator wants no new connections, each with its `drainSeconds`.
     evacuates: Box<[(ClusterName, Option<u32>)]>,
+    pod_ranges: Box<[IpNetwork]>,
 }
 
 #[derive(Clone)]
@@ -152,6 +155,19 @@ impl Sources {
     pub(super) fn set_evacuated(&mut self, source: SourceId, is_evacuated: bool) {
         if let Some(entry) = self.list.get_mut(usize::from(source)) {
             entry.is_evacuated = is_evacuated;
+        }
+    }
+
+    /// The ranges from which a cluster says that its nodes get their pod CIDRs.
+    pub(super) fn pod_ranges(&self, source: SourceId) -> &[IpNetwork] {
+        self.list
+            .get(usize::from(source))
+            .map_or(&[], |of| &of.pod_ranges)
+    }
+
+    pub(super) fn set_pod_ranges(&mut self, source: SourceId, ranges: Box<[IpNetwork]>) {
+        if let Some(entry) = self.list.get_mut(usize::from(source)) {
+            entry.pod_ranges = ranges;
         }
     }
 

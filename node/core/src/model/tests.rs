@@ -123,6 +123,7 @@ fn config(name: &str, id: u16) -> Change {
         evacuates: Box::default(),
         spiffe_roots: None,
         spares: Default::default(),
+        pod_ranges: Box::default(),
         name: cluster(name),
         config: Some(ClusterConfig {
             id,
@@ -175,6 +176,7 @@ fn group(backends: &[(&str, Condition)]) -> EndpointGroup {
             .collect(),
         hostnames: Vec::new(),
         is_by_nodes: false,
+        host: None,
     }
 }
 

@@ -11,6 +11,7 @@ mod http;
 mod incremental;
 mod internet;
 mod mtls;
+mod peer_hosts;
 mod peer_pods;
 mod ports;
 mod prefixes;
@@ -49,6 +50,7 @@ pub use dns::{DnsRules, DnsServer};
 pub use gateways::PolicyGateway;
 pub use hosts::{HOST_ADDRESSES_PER_IDENTITY_MAX, further_address_key};
 pub use incremental::Compiler;
+pub use peer_hosts::PeerHost;
 pub(super) use ports::PortSet;
 pub(super) use prefixes::{PortPrefix, icmp_prefixes, is_port_of, protocol_prefixes};
 pub(super) use subjects::Subjects;
@@ -301,7 +303,8 @@ impl PolicyRecords {
             let claimed = self.claimed_rule(&rules);
             rules.extend(&claimed);
             let ranked = tiers::in_order(&in_tiers, &of_tiers, &rules);
-            let for_backends = cluster_ips::for_backends(self, &ranked);
+            let mut for_backends = cluster_ips::for_backends(self, &ranked);
+            for_backends.extend(peer_hosts::denials(self, &ranked));
             let (ranked, rules) = cluster_ips::merged(&ranked, &for_backends);
             if rules.iter().any(|rule| rule.is_deny) {
                 flags |= POLICED_DENIES;
@@ -325,7 +328,7 @@ impl PolicyRecords {
             let http = self.http_rules(&mut of_http, subjects, subject, &selecting);
             let proxied = http.iter().map(|rule| &rule.connections);
             let mut all = ranked.iter().map(|of| of.rule).chain(proxied.clone());
-            if all.any(Rule::spares_peer_hosts) {
+            if all.any(Rule::tells_peer_hosts_apart) {
                 flags |= POLICED_PEER_HOSTS;
             }
             if in_tiers.is_empty() {

@@ -11,6 +11,7 @@ use clustermesh_api::manifest::{CiliumName, CiliumService, cilium_label_key};
 use hickory_proto::op::{Message, MessageType, ResponseCode};
 use serde::{Deserialize, Serialize};
 
+use super::PeerHost;
 use crate::records::ServiceName;
 
 /// The name of Kubernetes' API server. Agents know its address without DNS.
@@ -124,6 +125,7 @@ pub struct FqdnCache {
     services: BTreeMap<ServiceName, KnownService>,
     /// Addresses of this node at which a DNS cache may listen.
     host: BTreeSet<IpAddr>,
+    peer_hosts: BTreeSet<PeerHost>,
 }
 
 impl FqdnCache {
@@ -178,6 +180,16 @@ impl FqdnCache {
     #[must_use]
     pub(crate) fn with_services(self, services: BTreeMap<ServiceName, KnownService>) -> Self {
         Self { services, ..self }
+    }
+
+    /// The same, and the hosts that peers export.
+    #[must_use]
+    pub(crate) fn with_peer_hosts(self, peer_hosts: BTreeSet<PeerHost>) -> Self {
+        Self { peer_hosts, ..self }
+    }
+
+    pub(super) const fn peer_hosts(&self) -> &BTreeSet<PeerHost> {
+        &self.peer_hosts
     }
 
     /// Sets the addresses of this node at which a DNS cache may listen; true if they have changed.

@@ -197,7 +197,9 @@ impl Retained {
         valid
     }
 
-    pub(crate) fn lacks_no_policy(&self) -> bool {
+    /// Whether the records have every policy that the node had before.
+    #[must_use]
+    pub fn lacks_no_policy(&self) -> bool {
         self.is_merged && self.policies.is_empty()
     }
 

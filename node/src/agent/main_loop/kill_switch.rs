@@ -15,16 +15,18 @@ use crate::kernel::host::{self, HOST_DEVICE};
 use crate::nat64;
 
 impl MainLoop {
-    /// A VM's programs may start before its agent, unlike pods. So it stores the destinations that they must not reach in clear text.
+    /// Stores the destinations that must not be sent clear text after a boot, when there may be neither a server nor cached records.
+    ///
+    /// A connector's namespace does not outlive its pod.
     pub(super) fn store_kill_switch(&mut self, now: Option<&Snapshot>) {
-        let (Some(now), Some(facts)) = (now.filter(|_| self.is_vm()), &self.facts) else {
+        let (Some(now), Some(facts)) = (now.filter(|now| !now.is_connector()), &self.facts) else {
             return;
         };
         let (mut guarded, encrypts) = (BTreeSet::new(), self.node.config.encryption.is_on());
         if encrypts {
             guarded = now.encrypted_pod_cidrs();
         }
-        if !guarded.is_empty() {
+        if !guarded.is_empty() && self.is_vm() {
             // The boot may depend on other hosts in the ranges of pods and VIPs, so only the addresses in use count.
             let frontends = now
                 .wanted()
@@ -69,6 +71,7 @@ impl MainLoop {
             versions: routers.into_iter().map(Ip::of).collect(),
             services: facts.service_cidrs.clone(),
             confined,
+            ranges: now.encrypted_pod_ranges(),
             carrier,
         };
         let failure = self.kill_switch.follow(rules, now).await.err();

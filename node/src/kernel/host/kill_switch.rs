@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clustermesh_nftables::{Batch, Ip, TableId};
 use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::encryption::kill_switch::{Carrier, Rules};
+use clustermesh_node_core::encryption::kill_switch::{Carrier, PodRanges, Rules};
 use clustermesh_node_core::masquerade::Members;
 use ipnetwork::IpNetwork;
 
@@ -134,7 +134,7 @@ impl KeptTable {
     }
 }
 
-/// Guards the destinations of a VM's last run, until its agent has complete records again.
+/// Guards the destinations of the last run before a boot, until the agent has complete records again.
 ///
 /// # Errors
 /// The file cannot be read, or the kernel refuses the table.
@@ -149,6 +149,7 @@ pub fn arm_at_boot(state_dir: &Path) -> anyhow::Result<()> {
         versions: Ip::BOTH.into(),
         services: Vec::new(),
         confined: Vec::new(),
+        ranges: PodRanges::default(),
         carrier: Carrier::Programs(HOST_DEVICE),
     };
     let table = rules.table(TABLE, &Members::from_iter(guarded));

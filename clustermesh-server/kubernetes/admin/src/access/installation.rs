@@ -60,6 +60,29 @@ impl fmt::Display for Installation {
 }
 
 impl Installation {
+    /// The namespaces that are not global, for people.
+    ///
+    /// # Errors
+    /// The API server does not answer or forbids it.
+    pub async fn local_namespaces(&self) -> Result<Vec<String>> {
+        let api = kube::Api::<k8s_openapi::api::core::v1::Namespace>::all(self.client().clone());
+        let params = kube::api::ListParams::default();
+        let listed = match self
+            .call("list namespaces", "*", None, api.list_metadata(&params))
+            .await
+        {
+            Err(error) if error.is_forbidden() => {
+                return Ok(vec!["any such namespace; you may not list them".to_owned()]);
+            }
+            listed => listed?,
+        };
+        let all = listed.items.into_iter().map(|namespace| namespace.metadata);
+        let local = all.filter(clustermesh_kubernetes_core::translate::local_namespace::is_local);
+        Ok(local
+            .filter_map(|of| Some(format!("Namespace {}", of.name?)))
+            .collect())
+    }
+
     /// Reads the kubeconfig, and finds the chart.
     ///
     /// # Errors

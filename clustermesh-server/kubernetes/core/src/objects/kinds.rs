@@ -96,13 +96,11 @@ impl Watched for Namespace {
 
     fn apply(self, objects: &mut Objects) {
         let (_, name) = name_of(&self.metadata);
-        let has_changed = match translate::local_namespace::is_local(&self.metadata) {
+        let is_local = translate::local_namespace::is_local(&self.metadata);
+        match is_local {
             true => objects.local_namespaces.insert(name.clone()),
             false => objects.local_namespaces.remove(&name),
         };
-        if has_changed || !objects.namespaces.contains_key(&name) {
-            objects.touch_services_in(&name);
-        }
         let grant = EgressGrant::of(&self.metadata);
         if objects.egress_grants.get(&name) != Some(&grant) {
             objects.egress_grants.insert(name.clone(), grant);
@@ -113,9 +111,11 @@ impl Watched for Namespace {
             objects.visibilities.insert(name.clone(), visibility);
             objects.touch_pods(&name);
         }
-        let labels = self.metadata.labels.unwrap_or_default();
+        let mut labels = self.metadata.labels.unwrap_or_default();
+        translate::local_namespace::mark(&mut labels, is_local);
         if objects.namespaces.get(&name) != Some(&labels) {
             objects.namespaces.insert(name.clone(), labels);
+            objects.touch_services_in(&name);
             objects.touch_claims_in(&name);
             objects.touch_pods(&name);
         }

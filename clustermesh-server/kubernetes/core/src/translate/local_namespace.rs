@@ -1,4 +1,6 @@
-//! Cilium's annotation that keeps a namespace's Services in their cluster.
+//! Cilium's annotation that keeps a namespace's Services and pods in their cluster.
+
+use std::collections::BTreeMap;
 
 use clustermesh_api::manifest::{CLUSTERS_ANNOTATION, GLOBAL_ANNOTATION};
 use k8s_openapi::api::core::v1::Service;
@@ -14,6 +16,14 @@ pub fn is_local(namespace: &ObjectMeta) -> bool {
     let annotations = namespace.annotations.as_ref();
     let value = annotations.and_then(|all| all.get(ANNOTATION));
     value.is_some_and(|value| !value.eq_ignore_ascii_case("true"))
+}
+
+/// Makes the labels of a namespace say whether it is local. Its pods then get [`clustermesh_api::records::LOCAL_LABEL`].
+pub fn mark(labels: &mut BTreeMap<String, String>, is_local: bool) {
+    match is_local {
+        true => labels.insert(ANNOTATION.to_owned(), "false".to_owned()),
+        false => labels.remove(ANNOTATION),
+    };
 }
 
 /// A global Service as it counts in a local namespace.

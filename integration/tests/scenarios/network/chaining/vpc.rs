@@ -210,6 +210,50 @@ async fn an_address_moves(lab: &Lab, pods: &[Pod]) -> Result<()> {
     Ok(())
 }
 
+/// A peer's pod and node go on sending to a pod that is deleted. TCP to the other hosts of the VPC still works.
+async fn nothing_follows_a_deleted_pod(lab: &Lab, far: &Pod) -> Result<()> {
+    const GONE: &str = "172.30.1.122";
+    let (a, b) = (lab.cluster(0), lab.cluster(1));
+    a.apply(&workload("gone", "other")).await?;
+    a.wait_converged().await?;
+    let pod = start_at(a.node(0), "gone", GONE, 1).await?;
+    let listener = in_netns(&netns_path(pod.netns()), || {
+        Ok(TcpListener::bind((GONE, PORT))?)
+    })?;
+    for cluster in [a, b] {
+        cluster.wait_converged().await?;
+    }
+    let mut senders = Vec::new();
+    for netns in [far.netns(), b.node(0).netns()] {
+        let udp = in_netns(&netns_path(netns), || {
+            Ok(std::net::UdpSocket::bind("0.0.0.0:0")?)
+        })?;
+        udp.connect((GONE, PORT))?;
+        udp.send(b"secret")?;
+        senders.push((connect(netns, &format!("{GONE}:{PORT}"))?, udp));
+    }
+    pod.detach_by_conflist().await?;
+    for cluster in [a, b] {
+        cluster.wait_converged().await?;
+    }
+    let tap = Capture::open(
+        lab,
+        b,
+        b.node(0),
+        &format!("dst host {GONE} and (udp or tcp)"),
+    )
+    .await?;
+    for (tcp, udp) in &mut senders {
+        // The kernel may refuse either at once.
+        _ = (tcp.write_all(b"secret"), udp.send(b"secret"));
+    }
+    seen_by(a.server_netns(), "172.30.1.2", far)?;
+    let leaked = tap.close().await?;
+    ensure!(leaked.is_empty(), "{leaked:?}");
+    drop(listener);
+    Ok(())
+}
+
 /// The server's host backs a global Service. So does an address that the VPC then gives to a pod.
 async fn a_host_of_the_vpc_is_exported(lab: &Lab, near: &Pod, far: &Pod) -> Result<()> {
     const RECYCLED: &str = "172.30.1.121";
@@ -304,6 +348,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
     }
     the_mesh_works(lab, &pods).await?;
     a_host_of_the_vpc_is_exported(lab, &pods[0], &pods[2]).await?;
+    nothing_follows_a_deleted_pod(lab, &pods[2]).await?;
     the_vpc_works(lab, &pods, &strangers)?;
 
     let node = lab.cluster_mut(0).node_mut(1);

@@ -118,6 +118,7 @@ fn a_peer_that_a_new_store_lacks_is_removed_when_its_copy_is_complete_or_it_is_r
                 evacuates: Box::default(),
                 spiffe_roots: None,
                 spares: Default::default(),
+                pod_ranges: Box::default(),
                 name: cluster("west"),
                 config: None,
             });

@@ -1,10 +1,13 @@
 //! The hosts to which this node forwards, and those that it checks.
 
-use clustermesh_api::manifest::{ExportedHost, ExportedPort, Protocol};
+use clustermesh_api::manifest::{ExportedHost, ExportedPort, PolicyType, Protocol};
+use clustermesh_api::records::CLUSTER_LABEL;
+use clustermesh_ebpf_abi::{IDENTITY_REMOTE_NODE, of_peer};
 
 use super::*;
 use crate::exported_hosts::Exports;
 use crate::health::reachability::DeadNodes;
+use crate::policy::{Attempt, CiliumRules, Room, Subject};
 
 const HOST: &str = "192.0.2.100";
 
@@ -45,7 +48,7 @@ fn in_vpc(home: &str, number: u8, network: &str) -> Change {
 }
 
 fn decided(model: &Model) -> Exports {
-    model.exports(&[parse("10.1.1.1")], &DeadNodes::default())
+    model.exports(&[parse("10.1.1.1")], &DeadNodes::default(), true)
 }
 
 #[test]
@@ -134,4 +137,154 @@ fn a_number_in_a_rule_stands_for_one_port_of_a_peers_host() {
     assert!(!known.addresses.contains(&parse("10.2.0.1")));
     let numbers = known.forwarded.keys().map(|port| port.declared);
     assert_eq!(Vec::from_iter(numbers), [[80, 8_080], [9_090, 9_090]]);
+}
+
+fn identity(identity: u32, cluster: &str, app: &str) -> Change {
+    let labels = [("app", app), (CLUSTER_LABEL, cluster)];
+    let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    Change::Identity {
+        identity,
+        subject: Some(Box::new(Subject::new("shop", labels))),
+    }
+}
+
+fn policy(rule: &str) -> Change {
+    Change::CiliumPolicy {
+        policy: ServiceName {
+            namespace: "shop".into(),
+            name: "p".into(),
+        },
+        rules: Some(CiliumRules::from([serde_json::from_str(rule).unwrap()])),
+    }
+}
+
+#[test]
+fn a_port_is_open_to_those_whom_the_views_and_the_hosts_policies_admit() {
+    let (web, batch) = (2 << 16 | 300, 2 << 16 | 301);
+    let senders = [
+        "198.51.100.30",
+        "198.51.100.31",
+        "198.51.100.32",
+        "10.1.21.1",
+        "10.1.2.1",
+    ];
+    let of_west = r#"{"app":"web","io.cilium.k8s.policy.cluster":"west"}"#;
+    let allows_web = format!(
+        r#""ingress":[{{"fromEndpoints":[{{"matchLabels":{of_west}}}],"toPorts":[{{"ports":[{{"port":"PORT"}}]}}]}}]"#
+    );
+    let denies_batch = r#""ingress":[{"fromEntities":["all"]}],"ingressDeny":[{"fromEndpoints":[{"matchLabels":{"app":"batch"}}]}]"#;
+    // The pods web and batch, one without a record, the peer's node, and a node of this cluster.
+    for (rules, is_hidden, admitted) in [
+        (None, false, [true, true, true, true, false]),
+        (None, true, [false; 5]),
+        (Some(r#""ingress":[{}]"#.to_owned()), false, [false; 5]),
+        (
+            Some(allows_web.replace("PORT", "5432")),
+            false,
+            [true, false, false, false, false],
+        ),
+        (
+            Some(allows_web.replace("PORT", "http")),
+            false,
+            [true, false, false, false, false],
+        ),
+        (Some(allows_web.replace("PORT", "20000")), false, [false; 5]),
+        (Some(allows_web.replace("PORT", "5432")), true, [false; 5]),
+        (
+            Some(denies_batch.to_owned()),
+            false,
+            [true, false, false, true, false],
+        ),
+    ] {
+        let mut service = exporting(&[HOST]);
+        if let Change::Service {
+            declaration: Some(declaration),
+            ..
+        } = &mut service
+        {
+            declaration
+                .hidden_from
+                .extend(is_hidden.then(|| "west".to_owned()));
+        }
+        let mut world = vec![
+            config("east", 1),
+            config("west", 2),
+            in_vpc("east", 1, "192.0.2.0/28"),
+            in_vpc("east", 2, "192.0.2.0/28"),
+            in_vpc("west", 21, "198.51.100.0/24"),
+            identity(web, "west", "web"),
+            identity(batch, "west", "batch"),
+            pod("west", senders[0], web, "192.0.2.21"),
+            pod("west", senders[1], batch, "192.0.2.21"),
+            service,
+        ];
+        world.extend(
+            rules
+                .iter()
+                .map(|rules| policy(&format!(r#"{{"endpointSelector":{{}},{rules}}}"#))),
+        );
+        let mut model = listed(world, Tables::default());
+        settle(&mut model);
+        model.take_policies_changed();
+        let exports = decided(&model);
+        let found = senders.map(|sender| exports.admits(parse(sender), 20_000));
+        assert_eq!(found, admitted, "{rules:?} {is_hidden}");
+    }
+}
+
+#[test]
+fn a_denial_of_a_peers_host_closes_its_port_of_that_peers_nodes() {
+    let client = 1 << 16 | 300;
+    for (denial, is_denied) in [
+        (r#"{"toCIDR":["203.0.113.5/32"]}"#, true),
+        (r#"{"toEntities":["world"]}"#, true),
+        (r#"{"toPorts":[{"ports":[{"port":"5432"}]}]}"#, true),
+        (r#"{"toCIDR":["203.0.113.6/32"]}"#, false),
+        (
+            r#"{"toCIDR":["203.0.113.5/32"],"toPorts":[{"ports":[{"port":"22"}]}]}"#,
+            false,
+        ),
+    ] {
+        let rule = format!(
+            r#"{{"endpointSelector":{{}},"egress":[{{"toEntities":["all"]}}],"egressDeny":[{denial}]}}"#
+        );
+        let mut world = two_clusters();
+        world.extend([identity(client, "east", "web"), policy(&rule)]);
+        let mut model = listed(world, Tables::default());
+        settle(&mut model);
+        model.take_policies_changed();
+        let mut of_nodes = slice("west", "web.host", &[("10.2.0.1", Ready)]);
+        if let Change::Slice {
+            slice: Some(record),
+            ..
+        } = &mut of_nodes
+        {
+            let host = r#"{"address":"203.0.113.5","ports":[{"name":"http","protocol":"TCP","port":5432,"routerPort":20001}]}"#;
+            record.group.host = serde_json::from_str(host).unwrap();
+        }
+        model.apply(of_nodes);
+        assert!(model.take_policies_changed());
+        model.set_known_names(&Arc::default());
+        let compiled = model
+            .policies()
+            .compile(&[client].into(), Room::OF_KERNEL, &HashMap::new());
+        let passes = |other, port| {
+            let attempt = Attempt {
+                direction: PolicyType::Egress,
+                own: client,
+                other,
+                protocol: 6,
+                port,
+            };
+            compiled.tables.passes(&attempt, parse("10.2.0.1"))
+        };
+        assert_eq!(
+            passes(of_peer(IDENTITY_REMOTE_NODE), 20_001),
+            !is_denied,
+            "{denial}"
+        );
+        assert!(
+            passes(of_peer(IDENTITY_REMOTE_NODE), 20_002) && passes(IDENTITY_REMOTE_NODE, 20_001)
+        );
+    }
 }

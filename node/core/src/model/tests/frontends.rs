@@ -115,6 +115,7 @@ fn peers_without_slices_are_read_from_their_service_records() {
         evacuates: Box::default(),
         spiffe_roots: None,
         spares: Default::default(),
+        pod_ranges: Box::default(),
         name: cluster("west"),
         config: Some(ClusterConfig {
             id: 2,

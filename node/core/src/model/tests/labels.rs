@@ -65,7 +65,8 @@ fn a_rule_for_nodes_follows_their_labels() {
     let mut model = with_a_pod();
     model.apply(labelled("east", "e2", "10.1.1.1", "edge"));
     settle(&mut model);
-    assert!(!model.take_policies_changed(), "nobody names nodes");
+    assert!(model.take_policies_changed());
+    assert!(model.policies().has_guests("east", "e1"));
     model.apply(policy(
         r#"{"endpointSelector":{},"ingress":[{"fromNodes":[{"matchLabels":{"role":"edge"}}]}]}"#,
     ));

@@ -109,6 +109,7 @@ fn the_next_peer_inherits_no_proof_by_its_id_or_its_name() {
         evacuates: Box::default(),
         spiffe_roots: None,
         spares: Default::default(),
+        pod_ranges: Box::default(),
     };
     let connect = |model: &mut Model| {
         model.set_configured_peers(Some([cluster("west")].into()));

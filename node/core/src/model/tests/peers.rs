@@ -54,6 +54,7 @@ fn a_peer_that_leaves_is_removed() {
         evacuates: Box::default(),
         spiffe_roots: None,
         spares: Default::default(),
+        pod_ranges: Box::default(),
         name: cluster("west"),
         config: None,
     });
@@ -85,6 +86,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
         evacuates: Box::default(),
         spiffe_roots: None,
         spares: Default::default(),
+        pod_ranges: Box::default(),
         name: cluster("west"),
         config: Some(ClusterConfig {
             id: 2,
@@ -102,6 +104,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
         evacuates: orders.iter().map(|name| (cluster(name), None)).collect(),
         spiffe_roots: None,
         spares: Default::default(),
+        pod_ranges: Box::default(),
         name: cluster("north"),
         config: Some(ClusterConfig {
             id: 3,

@@ -79,6 +79,7 @@ fn change_of(op: &Op) -> Option<Change> {
             evacuates: Box::default(),
             spiffe_roots: None,
             spares: Default::default(),
+            pod_ranges: Box::default(),
             name: cluster("west"),
             config: id.map(|id| ClusterConfig {
                 id,

@@ -115,14 +115,14 @@ impl Rule {
                 .any(|of| of == IpNetwork::from(address))
     }
 
-    /// Whether it means a connection that leaves a pod for the ClusterIP.
-    fn means(&self, known: &KnownPort, cluster_ip: IpAddr) -> bool {
+    /// Whether it means a connection that leaves a pod for an address outside the mesh.
+    pub(super) fn means(&self, address: IpAddr, protocol: u8, port: u16) -> bool {
         self.direction == PolicyType::Egress
-            && (self.ranges_with(cluster_ip).next().is_some()
-                || self.addresses.contains(&cluster_ip)
+            && (self.ranges_with(address).next().is_some()
+                || self.addresses.contains(&address)
                 || self.others.contains(&IDENTITY_ANY)
                 || self.others.contains(&IDENTITY_WORLD))
-            && self.has_port(known.protocol, known.port)
+            && self.has_port(protocol, port)
     }
 }
 
@@ -132,7 +132,7 @@ pub(super) fn for_backends(records: &PolicyRecords, ranked: &[Ranked<'_>]) -> Ve
     for known in records.ports.iter().filter(|known| known.is_for_pods_only) {
         for &cluster_ip in &known.cluster_ips {
             let mut meant: Vec<(usize, Ranked<'_>)> = ranked.iter().copied().enumerate().collect();
-            meant.retain(|(_, of)| of.rule.means(known, cluster_ip));
+            meant.retain(|(_, of)| of.rule.means(cluster_ip, known.protocol, known.port));
             // A denial that does not carry over must still keep the permissions that it overrides from doing so.
             let is_denied = is_denied(&meant);
             meant.retain(|(_, of)| (of.action == ClusterPolicyAction::Deny) == is_denied);
@@ -147,7 +147,7 @@ pub(super) fn for_backends(records: &PolicyRecords, ranked: &[Ranked<'_>]) -> Ve
 }
 
 /// Whether these rules, which all mean a connection, deny it.
-fn is_denied(meant: &[(usize, Ranked<'_>)]) -> bool {
+pub(super) fn is_denied(meant: &[(usize, Ranked<'_>)]) -> bool {
     let decisions = [Tier::Admin, Tier::Middle, Tier::Baseline].map(|tier| {
         let mut actions = meant
             .iter()

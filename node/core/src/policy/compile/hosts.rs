@@ -48,10 +48,10 @@ fn hosts<'a>(addresses: impl Iterator<Item = &'a HostAddress>) -> Hosts {
 }
 
 impl Rule {
-    /// Whether it names hosts of this cluster, and not those of peers.
-    pub(super) fn spares_peer_hosts(&self) -> bool {
-        let is_spared = |host| self.others.contains(&host) && !self.others.contains(&of_peer(host));
-        HOSTS.into_iter().any(is_spared)
+    /// Whether it names either the hosts of this cluster or those of peers.
+    pub(super) fn tells_peer_hosts_apart(&self) -> bool {
+        let differs = |host| self.others.contains(&host) != self.others.contains(&of_peer(host));
+        HOSTS.into_iter().any(differs)
     }
 
     fn has_in_ranges(&self, ip: IpAddr) -> bool {
