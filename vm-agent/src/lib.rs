@@ -130,7 +130,8 @@ pub fn main() -> ExitCode {
         // The file may have keys that only an upgraded agent knows.
         let config = agent::load_config(&arguments.config);
         let state_dir = config.map_or_else(|_| settings::STATE_DIR.into(), |read| read.state_dir);
-        return arm_at_boot(&state_dir).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS);
+        return arm_at_boot(&state_dir, true)
+            .map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS);
     }
     if let Command::Forwarder(arguments) = arguments.command {
         let ended = agent::program::forward(arguments);

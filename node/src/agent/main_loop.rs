@@ -149,7 +149,7 @@ impl MainLoop {
         let config = &handles.node.config;
         // The agent's device is missing only after a boot.
         if config.encryption.is_on() && nix::net::if_::if_nametoindex(host::HOST_DEVICE).is_err() {
-            let armed = host::arm_at_boot(&config.state_dir);
+            let armed = host::arm_at_boot(&config.state_dir, config.machine.is_some());
             let failure = "cannot restore the kill switch of the last run";
             handles
                 .node

@@ -55,6 +55,7 @@ impl ExceptionGuard {
             services: Vec::new(),
             confined: Vec::new(),
             ranges: PodRanges::default(),
+            has_stale_addresses: false,
             carrier: Carrier::Programs(HOST_DEVICE),
         };
         let batch = match wanted.is_empty() {

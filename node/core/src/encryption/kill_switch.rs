@@ -64,9 +64,10 @@ impl PodRanges {
         ];
         let payloads = [
             Rule::new().ip_protocols([Udp as u8, Sctp as u8]),
+            // The masquerade table exempts a pod's address from conntrack, and may learn of the pod's end later.
             Rule::new()
                 .ip_protocols([Tcp as u8])
-                .ct_state(ct::NEW | ct::INVALID)
+                .ct_state(ct::NEW | ct::INVALID | ct::UNTRACKED)
                 .not_tcp_flags(tcp::SYN | tcp::ACK, tcp::SYN),
         ];
         vec![
@@ -93,6 +94,9 @@ pub struct Rules {
     pub confined: Vec<IpNetwork>,
     /// Where pods can be that have no record.
     pub ranges: PodRanges,
+    /// The single addresses are from before a boot. One of them may now be that of the API server, so TCP to them passes.
+    /// A pod's node refuses such a handshake in clear text.
+    pub has_stale_addresses: bool,
     /// How packets get into WireGuard.
     pub carrier: Carrier,
 }
@@ -138,8 +142,14 @@ impl Rules {
             leaks.push(Rule::new().ct_mark(MARK_MASK, ENCRYPTED_FLOW_MARK));
             chains = self.ranges.chains();
         }
+        let stale = self.versions.iter().filter(|_| self.has_stale_addresses);
+        let handshakes = stale.map(|ip| {
+            let tcp = Rule::new().ip_protocols([Tcp as u8]);
+            tcp.in_set(Destination, *ip, ADDRESSES).accept()
+        });
         let chain = Chain::filter("leaving", Hook::Postrouting, priority::FILTER)
             .with([OWN_DEVICES, "lo"].map(|device| Rule::new().oif(device).accept()))
+            .with(handshakes)
             .with(leaks.into_iter().map(|leak| leak.counter().drop()));
         chains.push(chain);
         Table {

@@ -72,6 +72,7 @@ impl MainLoop {
             services: facts.service_cidrs.clone(),
             confined,
             ranges: now.encrypted_pod_ranges(),
+            has_stale_addresses: false,
             carrier,
         };
         let failure = self.kill_switch.follow(rules, now).await.err();

@@ -138,7 +138,7 @@ impl KeptTable {
 ///
 /// # Errors
 /// The file cannot be read, or the kernel refuses the table.
-pub fn arm_at_boot(state_dir: &Path) -> anyhow::Result<()> {
+pub fn arm_at_boot(state_dir: &Path, is_machine: bool) -> anyhow::Result<()> {
     let guarded: Vec<IpNetwork> =
         state::read(&state_dir.join(KILL_SWITCH_FILE))?.unwrap_or_default();
     if guarded.is_empty() {
@@ -150,6 +150,8 @@ pub fn arm_at_boot(state_dir: &Path) -> anyhow::Result<()> {
         services: Vec::new(),
         confined: Vec::new(),
         ranges: PodRanges::default(),
+        // A machine's single addresses include its VIPs.
+        has_stale_addresses: !is_machine,
         carrier: Carrier::Programs(HOST_DEVICE),
     };
     let table = rules.table(TABLE, &Members::from_iter(guarded));
