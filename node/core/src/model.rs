@@ -362,6 +362,7 @@ impl Model {
                 self.apply_cluster(&name, config);
                 self.set_spares(&name, spares);
                 if let Some(source) = self.source(&name) {
+                    self.policies.has_changed |= self.sources.pod_ranges(source) != &*pod_ranges;
                     self.sources.set_pod_ranges(source, pod_ranges);
                     for evacuated in self.sources.set_orders(source, evacuates) {
                         self.services.mark_source(evacuated);

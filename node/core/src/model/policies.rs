@@ -253,7 +253,7 @@ impl Model {
             self.policies.names_service(service, labels)
         };
         let services = self.services.reached_by(&self.sources, is_named);
-        let hosts = self.services.peer_hosts();
+        let hosts = self.services.peer_hosts(&self.sources);
         self.policies.records.names =
             if api_server.is_empty() && services.is_empty() && hosts.is_empty() {
                 Arc::clone(names)

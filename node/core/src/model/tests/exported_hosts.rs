@@ -288,3 +288,45 @@ fn a_denial_of_a_peers_host_closes_its_port_of_that_peers_nodes() {
         );
     }
 }
+
+#[test]
+fn a_denial_of_one_peers_host_leaves_another_peers_host_at_the_same_port() {
+    let client = 1 << 16 | 300;
+    let rule = r#"{"endpointSelector":{},"egress":[{"toEntities":["all"]}],"egressDeny":[{"toCIDR":["203.0.113.2/32"]}]}"#;
+    let mut world = two_clusters();
+    world.extend([identity(client, "east", "web"), policy(rule)]);
+    world.push(node("north", "n1", "192.0.2.31", "10.3.0.1"));
+    for (name, id) in [("west", 2), ("north", 3)] {
+        let mut of_cluster = config(name, id);
+        if let Change::Cluster { pod_ranges, .. } = &mut of_cluster {
+            *pod_ranges = [format!("10.{id}.0.0/16").parse().unwrap()].into();
+        }
+        let mut of_nodes = slice(name, "web.host", &[(&format!("10.{id}.0.1"), Ready)]);
+        if let Change::Slice {
+            slice: Some(record),
+            ..
+        } = &mut of_nodes
+        {
+            let ports = r#"[{"name":"http","protocol":"TCP","port":5432,"routerPort":20001}]"#;
+            let host = format!(r#"{{"address":"203.0.113.{id}","ports":{ports}}}"#);
+            record.group.host = serde_json::from_str(&host).unwrap();
+        }
+        world.extend([of_cluster, of_nodes]);
+    }
+    let mut model = listed(world, Tables::default());
+    settle(&mut model);
+    model.set_known_names(&Arc::default());
+    let compiled = model
+        .policies()
+        .compile(&[client].into(), Room::OF_KERNEL, &HashMap::new());
+    let attempt = Attempt {
+        direction: PolicyType::Egress,
+        own: client,
+        other: of_peer(IDENTITY_REMOTE_NODE),
+        protocol: 6,
+        port: 20_001,
+    };
+    let passes =
+        ["10.2.0.1", "10.2.7.1", "10.3.0.1"].map(|to| compiled.tables.passes(&attempt, parse(to)));
+    assert_eq!(passes, [false, false, true]);
+}
