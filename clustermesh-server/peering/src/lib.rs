@@ -37,4 +37,4 @@ pub use loops::enters_wireguard;
 pub use owners::{CidrOwners, Conflict};
 pub use refusal::Refusal;
 pub use usage::{CopyQuota, StoreShare};
-pub use visibility::{Visibility, visibility};
+pub use visibility::{Visibility, anonymous, visibility};

@@ -19,6 +19,8 @@ use clustermesh_api::records::{
 pub enum Visibility {
     /// The peer gets it.
     Shown,
+    /// The peer gets it [without names](anonymous), because replies find this pod only by its record.
+    Anonymous,
     /// The peer never gets it.
     Hidden,
     /// The identity that decides is gone. The peer does not get the record, but may have it already.
@@ -64,25 +66,27 @@ pub fn visibility(
         let mut wanted = view.selector.iter();
         wanted.all(|(key, value)| labels.get(key) == Some(value))
     };
-    let is_identity_shown = |identity: &Identity| {
+    let is_local = |identity: &Identity| identity.k8s_label(LOCAL_LABEL) == Some("false");
+    let is_in_view = |identity: &Identity| {
         let mut wanted = view.selector.iter();
-        identity
-            .k8s_label(LOCAL_LABEL)
-            .is_none_or(|value| value != "false")
-            && of_namespace(identity.namespace().unwrap_or_default())
+        of_namespace(identity.namespace().unwrap_or_default())
             && wanted.all(|(key, value)| identity.k8s_label(key) == Some(value))
     };
     Visibility::of(match key {
         RecordKey::Node { .. } => true,
-        RecordKey::Identity { .. } => {
-            Identity::decode(value).is_ok_and(|identity| is_identity_shown(&identity))
-        }
+        RecordKey::Identity { .. } => Identity::decode(value)
+            .is_ok_and(|identity| is_in_view(&identity) && !is_local(&identity)),
         RecordKey::Ip { .. } => match IpIdentityPair::decode(value) {
             // A machine's own address.
             Ok(pair) if pair.k8s_namespace.is_empty() => true,
             Ok(pair) if !of_namespace(&pair.k8s_namespace) => false,
             Ok(pair) => match identity(pair.id).as_deref().map(Identity::decode) {
-                Some(Ok(identity)) => is_identity_shown(&identity),
+                Some(Ok(identity)) if !is_in_view(&identity) => false,
+                Some(Ok(identity)) if !is_local(&identity) => true,
+                Some(Ok(_)) => match pair.extension {
+                    Some(holder) if holder.outside_pod_cidr => return Visibility::Anonymous,
+                    _ => false,
+                },
                 _ if view.selector.is_empty() => true,
                 _ => return Visibility::Unknown,
             },
@@ -101,6 +105,20 @@ pub fn visibility(
         }
         _ => false,
     })
+}
+
+/// The record of an address, with nothing but the way there and the number that the pod's packets carry anyway.
+#[must_use]
+pub fn anonymous(value: &[u8]) -> Bytes {
+    let without_names = |pair| IpIdentityPair {
+        metadata: String::new(),
+        k8s_namespace: String::new(),
+        k8s_pod_name: String::new(),
+        k8s_service_account: String::new(),
+        named_ports: Vec::new(),
+        ..pair
+    };
+    IpIdentityPair::decode(value).map_or_default(|pair| without_names(pair).encode())
 }
 
 #[cfg(test)]
@@ -165,6 +183,16 @@ mod tests {
                 let judged = visibility(&limits(spec), key.as_bytes(), value.as_bytes(), &identity);
                 assert_eq!(judged, Visibility::Hidden, "{key}");
             }
+            let of_vpc = POD.replace(
+                '}',
+                r#","clustermesh.io":{"node":"n","outsidePodCidr":true}}"#,
+            );
+            let key = format!("{STATE_PREFIX}ip/v1/default/10.1.1.4");
+            let judged = visibility(&limits(spec), key.as_bytes(), of_vpc.as_bytes(), &identity);
+            assert_eq!(judged, Visibility::Anonymous);
+            let sent = IpIdentityPair::decode(&anonymous(of_vpc.as_bytes())).unwrap();
+            assert_eq!((&*sent.k8s_namespace, &*sent.k8s_pod_name), ("", ""));
+            assert!(sent.host_ip.is_some() && sent.extension.unwrap().outside_pod_cidr);
         }
     }
 

@@ -9,7 +9,7 @@ use clustermesh_api::manifest::{ManifestKind, PeerViewManifest, PeerViewSpec};
 use clustermesh_core::{
     EventKind, KvError, State, StoredEvent, Version, is_in_key_order, passes_revisions,
 };
-use clustermesh_mesh::peering::{Visibility, visibility};
+use clustermesh_mesh::peering::{Visibility, anonymous, visibility};
 use clustermesh_mesh::prefix_end;
 use tonic::Status;
 
@@ -203,7 +203,7 @@ impl PeerView {
                 page.key = [&last.key[..], b"\0"].concat().into();
             }
             let mut judged_bytes = 0;
-            for kv in read.kvs {
+            for mut kv in read.kvs {
                 if judged_bytes > JUDGED_BYTES_MAX {
                     judged_bytes = 0;
                     tokio::task::yield_now().await;
@@ -212,11 +212,14 @@ impl PeerView {
                     continue;
                 }
                 judged_bytes += kv.value.len();
-                if self.visibility(&kv.key, &kv.value) == Visibility::Shown {
-                    found.count += 1;
-                    if !request.count_only {
-                        found.kvs.push(kv);
-                    }
+                match self.visibility(&kv.key, &kv.value) {
+                    Visibility::Shown => {}
+                    Visibility::Anonymous => kv.value = anonymous(&kv.value),
+                    Visibility::Hidden | Visibility::Unknown => continue,
+                }
+                found.count += 1;
+                if !request.count_only {
+                    found.kvs.push(kv);
                 }
             }
             if !read.more || found.kvs.len() > limit {
@@ -246,9 +249,13 @@ impl PeerView {
         let seen = |version: &Version| self.visibility(version.key(), version.value_bytes());
         let before = event.prev().map(seen);
         let is_put = event.kind() == EventKind::Put;
-        if is_put && seen(event.kv()) == Visibility::Shown {
-            let prev_kv = prev_kv && before == Some(Visibility::Shown);
-            return Ok(Some(event.to_event(prev_kv)));
+        let now = is_put.then(|| seen(event.kv()));
+        if let Some(Visibility::Shown | Visibility::Anonymous) = now {
+            let mut sent = event.to_event(prev_kv && before == Some(Visibility::Shown));
+            if let (Some(Visibility::Anonymous), Some(kv)) = (now, &mut sent.kv) {
+                kv.value = anonymous(&kv.value);
+            }
+            return Ok(Some(sent));
         }
         let may_have_it = match before {
             Some(before) => before != Visibility::Hidden,
