@@ -176,11 +176,16 @@ fn node_of(pod: &Pod) -> Option<String> {
 fn agent(pod: &Pod) -> Option<Agent> {
     let status = pod.status.as_ref()?;
     let mut containers = status.container_statuses.iter().flatten();
-    if containers
-        .find(|container| container.name == "agent")?
-        .started
-        == Some(true)
-    {
+    let Some(container) = containers.find(|container| container.name == "agent") else {
+        // The pod is bound, and its kubelet has not reported on it yet.
+        let created = pod.metadata.creation_timestamp.as_ref()?.0.as_second();
+        return pod
+            .metadata
+            .deletion_timestamp
+            .is_none()
+            .then_some(Agent::InSetup(created));
+    };
+    if container.started == Some(true) {
         let mut conditions = status.conditions.iter().flatten();
         let is_ready =
             conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True");
