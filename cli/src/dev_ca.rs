@@ -131,7 +131,10 @@ pub fn run(args: &DevCaArgs, form: Output) -> Result<()> {
 pub fn init(dir: &Path, force: bool) -> Result<bool> {
     if !force && files::exist(dir, CA_NAME)? {
         // Both must be usable, or every later command fails with a stranger message.
-        load_ca(dir)?;
+        let (_, ca_pem) = load_ca(dir)?;
+        if !dir.join(clustermesh_ca::ROOTS_FILE).exists() {
+            files::write_roots(dir, &ca_pem)?;
+        }
         return Ok(false);
     }
     let ca = Authority::create("clustermesh development CA", SystemTime::now())?;
