@@ -75,6 +75,19 @@ impl Cluster {
         })
     }
 
+    /// The store of this cluster, accessed with the files of a member, such as a VM.
+    #[must_use]
+    pub fn store_with(&self, files: TlsPaths) -> Store {
+        Store {
+            netns: netns_path(self.router_netns()),
+            config: ClientConfig {
+                endpoints: self.endpoints(),
+                tls: Some(files),
+                server_name: None,
+            },
+        }
+    }
+
     /// The store of this cluster, accessed with one of its certificates.
     ///
     /// # Errors

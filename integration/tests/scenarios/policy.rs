@@ -2,13 +2,14 @@
 
 mod api_server;
 mod audit;
-mod defaults;
+pub mod defaults;
 mod dns;
 mod enforcement;
 mod fqdn;
 mod host_exemptions;
 mod http;
 mod identities;
+mod members;
 mod node_addresses;
 mod process_events;
 mod published;

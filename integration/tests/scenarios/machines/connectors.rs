@@ -39,7 +39,7 @@ const POD: &str = "set -e; ln -s ../run /var/run
     echo 'encryption.program = \"/lab/clustermesh-wireguard\"' > /run/settings.toml";
 
 pub struct Connector {
-    machine: Machine,
+    pub machine: Machine,
     pub process: Process,
     pub name: String,
     pub address: String,

@@ -12,6 +12,8 @@ use clustermesh_integration::scenario::encrypted::{
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 
+use crate::policy::defaults::NODES_ANSWER_PINGS;
+
 fn from_one_template(mut config: String) -> String {
     for id in 1..=3 {
         config = config.replace(&format!("\nid = {id}\n"), "\nid = 113\n");
@@ -37,6 +39,7 @@ async fn three_clusters_from_one_template_connect_and_policies_tell_them_apart()
     let (pods, servers) = pods(&lab).await.unwrap();
     all_backends_answer(&lab, &pods).await.unwrap();
     let (a, remote) = (lab.cluster(0), lab.cluster(1).node(0));
+    lab.cluster(1).apply(NODES_ANSWER_PINGS).await.unwrap();
     let (private, _) = remote.underlay_addresses();
     let hidden = tunnel_address("b", private.parse().unwrap()).to_string();
     until(
@@ -169,6 +172,10 @@ async fn a_new_node_gets_a_block_and_a_spare_tunnel_address_while_connections_go
         pods.swap(2, 3);
         all_backends_answer(lab, &pods).await?;
         let spare = SPARE_TUNNEL_ADDRESSES.network();
+        for peer in &lab.clusters()[1..] {
+            peer.apply(NODES_ANSWER_PINGS).await?;
+            peer.wait_converged().await?;
+        }
         for address in [taken, spare] {
             pods[0].ping(&address.to_string()).await?;
         }
@@ -251,6 +258,7 @@ async fn a_local_host_keeps_its_address(encryption: &'static str) -> anyhow::Res
         lab.start().await?;
         let node = lab.cluster(0).node(0);
         lab.cluster(0).apply(&workload("client", "client")).await?;
+        lab.cluster(1).apply(NODES_ANSWER_PINGS).await?;
         let pod = node.add_pod(NAMESPACE, "client").await?;
         let is_named = async || anyhow::Ok(lab.cluster(0).status().await?.to_string().contains(&format!("address {address} of node b/")));
         until("status names the address", || async { Ok(is_named().await?.then_some(())) }).await?;

@@ -232,3 +232,8 @@ async fn guests_reach_a_node_only_where_it_is_allowed_and_a_vm_is_closed_to_node
     vm.kill().await.unwrap();
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
+
+/// Lets the pods of peers ping a cluster's nodes, which are closed to them by default.
+pub const NODES_ANSWER_PINGS: &str = "{apiVersion: cilium.io/v2, kind: CiliumClusterwideNetworkPolicy, metadata: {name: pings},
+    spec: {nodeSelector: {}, enableDefaultDeny: {ingress: false},
+           ingress: [{fromEntities: [cluster-mesh], icmps: [{fields: [{type: 8, family: IPv4}]}]}]}}";
