@@ -163,3 +163,59 @@ pub async fn remove_kill_switch() -> Result<(), NetlinkError> {
     netlink::delete_table(TABLE).await?;
     netlink::delete_table(INTERIM_TABLE).await
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpStream, UdpSocket};
+    use std::process::Command;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::netlink::test_support::in_own_namespace;
+
+    fn ip(line: &str) -> String {
+        let done = Command::new("ip").args(line.split(' ')).output().unwrap();
+        assert!(done.status.success(), "{done:?}");
+        String::from_utf8(done.stdout).unwrap()
+    }
+
+    #[test]
+    fn after_a_boot_only_a_nodes_tcp_to_single_addresses_leaves() {
+        in_own_namespace(async {
+            let folder = tempfile::tempdir().unwrap();
+            let stored = r#"["10.2.0.0/24", "172.30.1.5/32"]"#;
+            std::fs::write(folder.path().join(KILL_SWITCH_FILE), stored).unwrap();
+            for line in [
+                "link add out arp off type veth peer name far",
+                "link set out addrgenmode none up",
+                "link set far up",
+                "address add 192.0.2.1/32 dev out",
+                "route add default dev out",
+            ] {
+                ip(line);
+            }
+            let sent = || {
+                let link: serde_json::Value =
+                    serde_json::from_str(&ip("-j -s link show out")).unwrap();
+                link[0]["stats64"]["tx"]["packets"].as_u64().unwrap()
+            };
+            for is_machine in [false, true] {
+                arm_at_boot(folder.path(), is_machine).unwrap();
+                for (to, expected) in [
+                    ("10.2.0.5:443", [false, false]),
+                    ("172.30.1.5:443", [!is_machine, false]),
+                    ("172.30.1.6:443", [true, true]),
+                ] {
+                    let before = sent();
+                    _ = TcpStream::connect_timeout(&to.parse().unwrap(), Duration::from_millis(20));
+                    let has_tcp = sent() > before;
+                    let has_udp = UdpSocket::bind("0.0.0.0:0")
+                        .unwrap()
+                        .send_to(b"x", to)
+                        .is_ok();
+                    assert_eq!([has_tcp, has_udp], expected, "{to}, machine: {is_machine}");
+                }
+            }
+        });
+    }
+}
