@@ -272,12 +272,27 @@ pub async fn nodes_reach_pods(lab: &Lab, pods: &[Pod]) -> Result<()> {
     Ok(())
 }
 
+/// Opens all nodes to VMs and other clusters, to which they are closed by default.
+///
+/// # Errors
+/// A server refuses the host policy, or an agent does not take it.
+pub async fn open_nodes(lab: &Lab) -> Result<()> {
+    let policy = "{apiVersion: cilium.io/v2, kind: CiliumClusterwideNetworkPolicy, metadata: {name: open-nodes},
+        spec: {nodeSelector: {}, enableDefaultDeny: {ingress: false}, ingress: [{fromEntities: [cluster-mesh]}]}}";
+    for cluster in lab.clusters() {
+        cluster.apply(policy).await?;
+        cluster.wait_converged().await?;
+    }
+    Ok(())
+}
+
 /// Sends echo requests from every pod to the addresses of all nodes but its own, whole and in fragments, in both
 /// families.
 ///
 /// # Errors
 /// When one is not answered.
 pub async fn pods_reach_nodes(lab: &Lab, pods: &[Pod]) -> Result<()> {
+    open_nodes(lab).await?;
     let nodes: Vec<&Node> = lab
         .clusters()
         .iter()

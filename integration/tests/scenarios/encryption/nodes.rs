@@ -14,7 +14,7 @@ use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{
-    all_reach_all, kill_device, nodes_in_clear, nothing_in_clear, pods, until_epoch,
+    all_reach_all, kill_device, nodes_in_clear, nothing_in_clear, open_nodes, pods, until_epoch,
     until_first_reaches_all, until_traffic,
 };
 use clustermesh_integration::scenario::{WAIT_SECONDS, until, until_after};
@@ -199,6 +199,7 @@ async fn what_nodes_say_to_each_other_is_encrypted_where_that_is_wanted() {
         ..LabConfig::two_by_two().unwrap()
     };
     let mut lab = Lab::running(config).await.unwrap();
+    open_nodes(&lab).await.unwrap();
     let port = PORT.to_string();
     let mut servers = Vec::new();
     for node in lab.clusters().iter().flat_map(Cluster::nodes) {
