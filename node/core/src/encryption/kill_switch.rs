@@ -92,7 +92,7 @@ pub struct Rules {
     pub services: Vec<IpNetwork>,
     /// Destinations that no packet may leave for, whoever has sent it.
     pub confined: Vec<IpNetwork>,
-    /// Where pods can be that have no record.
+    /// The ranges that may have pods without a record.
     pub ranges: PodRanges,
     /// The single addresses are from before a boot. One of them may now be that of the API server, so TCP to them passes.
     /// A pod's node refuses such a handshake in clear text.

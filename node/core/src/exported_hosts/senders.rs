@@ -27,7 +27,7 @@ pub struct Peer {
     pub pod_networks: BTreeSet<IpNetwork>,
 }
 
-/// Who may use one port.
+/// The senders that may use one port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Admission {
     /// Those that are known without the addresses of pods.
