@@ -1,6 +1,7 @@
 //! Runs the change history beside the replica. [`clustermesh_history`] has the design.
 
 mod backfill;
+mod copy;
 mod events;
 mod service;
 pub mod survey;
@@ -19,6 +20,7 @@ use tonic::service::RoutesBuilder;
 use tracing::warn;
 
 use crate::config::Config;
+use crate::mesh::store_copy::Secrets;
 use crate::metrics::{Flag, HistoryMetrics, Metrics};
 use crate::store::Store;
 pub(crate) use events::Events;
@@ -74,7 +76,7 @@ impl History {
     }
 
     /// Writes everything that is applied so far, and then calls `then` with the time.
-    pub async fn with<T: Send + 'static>(
+    async fn with<T: Send + 'static>(
         &self,
         store: &Store,
         then: impl FnOnce(&mut Journal, i64) -> T + Send + 'static,
@@ -121,7 +123,7 @@ impl History {
 pub(crate) fn start(
     history: Option<&History>,
     config: &Config,
-    store: &Store,
+    (store, metrics): (&Store, &Metrics),
     routes: &mut RoutesBuilder,
     tasks: &mut TaskGroup,
 ) {
@@ -132,6 +134,11 @@ pub(crate) fn start(
     let Some(history) = history.cloned() else {
         return;
     };
+    if let Some(secrets) = config.store_copy.clone().map(Secrets) {
+        let metrics = metrics.controllers.clone();
+        let kept = copy::keep(history.clone(), store.clone(), secrets, metrics);
+        tasks.spawn("history-copy", kept);
+    }
     let store = store.clone();
     if config.replica.is_some() {
         tasks.spawn(

@@ -122,13 +122,7 @@ impl Server {
         let store = Store::new(replica, config.auth_token_ttl_seconds, compacts);
         tasks.spawn("space", store.clone().keep_space());
         metrics.register_store(&mut registry, store.clone());
-        let copy = StoreCopy::start(
-            &current,
-            (&store, history.as_ref()),
-            &metrics.controllers,
-            &mut tasks,
-        )
-        .await;
+        let copy = StoreCopy::start(&current, &store, &metrics.controllers, &mut tasks).await;
         let reading_peers = ReadingPeers::default();
         let reload = reload::start(reloads, &store, &reading_peers, &metrics.controllers);
         tasks.spawn("reload", reload);
@@ -163,7 +157,13 @@ impl Server {
             store: store.clone(),
             current: current.clone(),
         }));
-        history::start(history.as_ref(), config, &store, &mut routes, &mut tasks);
+        history::start(
+            history.as_ref(),
+            config,
+            (&store, &metrics),
+            &mut routes,
+            &mut tasks,
+        );
         let recorded = settings.as_ref().filter(|_| history.is_some());
         let monitor = Monitor::new(
             &metrics,

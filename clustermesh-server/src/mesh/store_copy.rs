@@ -7,7 +7,6 @@ mod awaited;
 mod calls;
 mod content;
 mod copier;
-mod history;
 mod secrets;
 
 use std::sync::Arc;
@@ -28,12 +27,12 @@ use tracing::warn;
 
 use crate::auth::{Caller, Role};
 use crate::config::Config;
-use crate::history::History;
 use crate::mesh::reader::LiveReader;
 use crate::metrics::ControllerMetrics;
 use crate::store::Store;
 use copier::Copier;
 use secrets::BYTES_MAX;
+pub(crate) use secrets::Secrets;
 
 /// The calls that are answered once the copy has their change.
 const COMMANDS: [&str; 16] = [
@@ -70,7 +69,7 @@ const CONFLICTS_MAX: u64 = 8;
 
 /// Why store and copy differ.
 #[derive(Debug, thiserror::Error)]
-enum CopyError {
+pub(crate) enum CopyError {
     #[error("the Kubernetes API fails: {0}")]
     Api(String),
     #[error("the store fails: {}", .0.message())]
@@ -119,9 +118,9 @@ pub struct StoreCopy(Option<Arc<Shared>>);
 
 impl StoreCopy {
     /// Returns once the store is at least as new as the copy. Nothing else may use the store before.
-    pub(crate) async fn start(
+    pub async fn start(
         current: &watch::Receiver<Arc<Config>>,
-        (store, history): (&Store, Option<&History>),
+        store: &Store,
         metrics: &ControllerMetrics,
         tasks: &mut TaskGroup,
     ) -> Self {
@@ -159,13 +158,6 @@ impl StoreCopy {
             "store-copy",
             keep(Arc::clone(&shared), copier, metrics.clone()),
         );
-        if let Some(history) = history.cloned() {
-            let secrets = secrets::Secrets(section.clone());
-            tasks.spawn(
-                "history-copy",
-                history::keep(history, store.clone(), secrets, metrics.clone()),
-            );
-        }
         tasks.spawn(
             "awaited-nodes",
             awaited::publish(store.clone(), metrics.clone()),

@@ -103,7 +103,7 @@ impl Head {
 }
 
 #[derive(Debug)]
-pub(super) struct Secrets(pub StoreCopySection);
+pub(crate) struct Secrets(pub StoreCopySection);
 
 fn api_error(error: impl std::fmt::Display) -> CopyError {
     CopyError::Api(error.to_string())
@@ -191,7 +191,7 @@ impl Secrets {
         Ok(changed.ok_or(CopyError::Conflict)?.metadata)
     }
 
-    pub async fn head(&self) -> Result<Head, CopyError> {
+    pub(super) async fn head(&self) -> Result<Head, CopyError> {
         let metadata = self.open(HEAD).await?;
         let header = metadata
             .annotations
@@ -204,7 +204,7 @@ impl Secrets {
     }
 
     /// Whether none of the parts was deleted or replaced.
-    pub async fn has_parts(&self, base: &Base) -> Result<bool, CopyError> {
+    pub(super) async fn has_parts(&self, base: &Base) -> Result<bool, CopyError> {
         for name in base.parts() {
             if self.open(&name).await?.annotations.get(WRITE) != Some(&base.write) {
                 return Ok(false);
@@ -214,7 +214,7 @@ impl Secrets {
     }
 
     /// Returns the compressed base, and with `has_head` the changes behind it.
-    pub async fn read(&self, base: &Base, has_head: bool) -> Result<Vec<u8>, CopyError> {
+    pub(super) async fn read(&self, base: &Base, has_head: bool) -> Result<Vec<u8>, CopyError> {
         let mut packed = Vec::new();
         for name in base.parts().chain(has_head.then(|| HEAD.to_owned())) {
             let secret = self
@@ -250,7 +250,7 @@ impl Secrets {
     }
 
     /// Notes that the copy is incomplete, so that no empty store starts from it without consent.
-    pub async fn note_lack(&self, head: Head, lack: &str) -> Result<(), CopyError> {
+    pub(super) async fn note_lack(&self, head: Head, lack: &str) -> Result<(), CopyError> {
         if let Some(mut header) = head.header
             && header.summary.lacks.insert(lack.to_owned())
         {
@@ -265,7 +265,7 @@ impl Secrets {
     }
 
     /// Replaces the copy that `head` describes. Returns the new size.
-    pub async fn write(
+    pub(super) async fn write(
         &self,
         head: Head,
         stamp: Stamp,

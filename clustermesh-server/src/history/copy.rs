@@ -6,14 +6,14 @@ use clustermesh_rpc::v1::{HistoryCategory, HistoryEntry, HistoryRequest, History
 use prost::Message as _;
 use tokio::time::sleep;
 
-use super::secrets::Secrets;
-use super::{CopyError, LOOK_INTERVAL};
-use crate::history::History;
+use super::History;
+use crate::mesh::store_copy::{CopyError, Secrets};
 use crate::metrics::ControllerMetrics;
 use crate::store::Store;
 
 /// About a thousand ordinary entries.
 const BYTES_MAX: usize = 256 << 10;
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after each write or failure. It limits the load that a stream of changes puts on the API server.
 const PAUSE: Duration = Duration::from_secs(10);
 
