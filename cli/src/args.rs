@@ -212,7 +212,7 @@ Examples:
     /// Find out why a connection fails, with real packets; without FROM and TO, check the servers and their peers
     #[command(after_help = "\
 With FROM and TO, that pod or VM resolves the name and connects. The command names the step
-that fails and the remedy, and exits with 1 unless the packets pass. It needs the operator's role.
+that fails and the remedy, and exits with 1 unless the packets pass. It needs the role of an operator or responder.
 
 Otherwise it checks name, TCP, certificates, versions, permissions, clocks and MTU, and exits
 with 1 if one is wrong. It then contacts only what flags and configuration name.

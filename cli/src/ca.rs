@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use clustermesh_client::Client;
 use clustermesh_client::trust::{FollowError, Follower};
 use clustermesh_rpc::v1::ca_status::{Holder, Stage};
-use clustermesh_rpc::v1::{CaStatus, RevokeHolderRequest, RotateCaRequest};
+use clustermesh_rpc::v1::{CaStatus, RevokeHolderRequest, RevokeHolderResponse, RotateCaRequest};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -45,10 +45,10 @@ enum CaCommand {
     },
     /// Move the files of --ca and --cert to the present CA. The expiry stays
     Renew,
-    /// Revoke all certificates of a peer or a user
+    /// Revoke all certificates of a peer, a node or a user, and the user's join tokens and invitations
     Revoke {
         /// Kind of the holder. For a VM, use `vm revoke`
-        #[arg(value_parser = ["peer", "user"])]
+        #[arg(value_parser = ["peer", "user", "node"])]
         kind: String,
         /// Its name. Of a user that `ca status` lists as NAME/KEY, give only NAME
         name: String,
@@ -186,7 +186,7 @@ async fn poll(global: &GlobalArgs, client: &mut Client) -> Result<CaStatus> {
 async fn revoke(global: &GlobalArgs, request: RevokeHolderRequest) -> Result<()> {
     let (client, name, begun) = (connect(global).await?, request.name.clone(), Instant::now());
     let kind = request.kind.clone();
-    let serials = client.revoke_holder(request).await?;
+    let RevokeHolderResponse { serials, ended } = client.revoke_holder(request).await?;
     output::note("waiting until all replicas have stored the revocation");
     loop {
         let mut behind = client.ca_status().await?.holders;
@@ -202,12 +202,20 @@ async fn revoke(global: &GlobalArgs, request: RevokeHolderRequest) -> Result<()>
     }
     match global.output {
         Output::Table if kind == "user" => output::print(&format!(
-            "user {name} revoked; tokens and invitations that this user has made stay valid: see `clustermesh vm token list` and `mesh invitations`\n"
+            "user {name} revoked\n{}",
+            String::from_iter(
+                ended
+                    .iter()
+                    .map(|grant| format!("revoked {grant}, which {name} had made\n"))
+            )
+        )),
+        Output::Table if kind == "node" => output::print(&format!(
+            "node {name} revoked; once its session has expired, run `clustermesh delete node {name}`\n"
         )),
         Output::Table => output::print(&format!(
             "peer {name} revoked; to give it a certificate for a new key, run `clustermesh connect` or `dev-ca issue peer`\n"
         )),
-        Output::Json => output::json(&json!({kind: name, "serials": serials})),
+        Output::Json => output::json(&json!({kind: name, "serials": serials, "ended": ended})),
     }
 }
 

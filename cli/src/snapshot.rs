@@ -208,8 +208,8 @@ async fn restore(args: &RestoreArgs, form: Output) -> Result<()> {
     }
     if !args.cluster.is_empty() {
         output::note(
-            "warning: VMs and tokens that were revoked after this snapshot are valid again; repeat those revocations. \
-             In the only founder of a mesh, also repeat each later `clustermesh mesh` command",
+            "warning: VMs and tokens that were revoked after this snapshot are valid again until a node, VM or roster's member from before returns. \
+             If none will, repeat those revocations. In the only founder of a mesh, repeat each later `clustermesh mesh` command",
         );
     }
     match form {

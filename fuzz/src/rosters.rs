@@ -42,6 +42,7 @@ fn hub() -> Result<Membership, RosterError> {
     let mut hub = Membership::found(&newcomer("hub"), "prod")?;
     for (name, group, is_founder) in [("spare", "prod", true), ("shop", "dev", false)] {
         let invitation = Invitation {
+            made_by: String::new(),
             group: group.to_owned(),
             is_founder,
             incarnation: 1,

@@ -1,6 +1,6 @@
 //! Keeps a holder's CA file and certificate as the cluster's servers want them. Nodes, VMs, peers and the CLI all use this.
 //!
-//! The private key never changes, so each of the two files can be replaced alone.
+//! A renewal keeps the private key, so each of the two files can be replaced alone.
 
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
@@ -16,8 +16,8 @@ use clustermesh_process::tls::{Expiry, check_loadable};
 use clustermesh_process::{LastFault, TlsPaths};
 use clustermesh_rpc::v1::trust_client::TrustClient;
 use clustermesh_rpc::v1::{
-    CaStatus, DescribeCaRequest, RefreshRequest, RefreshResponse, RevokeHolderRequest,
-    RotateCaRequest, TrustVersion, TrustVersionRequest,
+    CaStatus, ChangeKeyRequest, DescribeCaRequest, RefreshRequest, RefreshResponse,
+    RevokeHolderRequest, RevokeHolderResponse, RotateCaRequest, TrustVersion, TrustVersionRequest,
 };
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
@@ -355,6 +355,25 @@ impl Client {
         answer.ok().filter(|dates| dates.now_unix_ms != 0)
     }
 
+    /// Asks a peer for a certificate for `key`, PEM. If the present certificate has that key, the peer instead revokes the
+    /// earlier ones, and this returns `None`.
+    ///
+    /// # Errors
+    /// The key cannot be read, or the call failed.
+    pub async fn change_key(&self, key: &str) -> Result<Option<String>, FollowError> {
+        let signing_request = rcgen::KeyPair::from_pem(key)
+            .and_then(|key| crate::enrolment::signing_request(&key))
+            .map_err(CaError::Request)?;
+        // The shared connection may have been opened with the earlier certificate.
+        let client = self.with_own_connection(false)?;
+        let mut service = TrustClient::new(client.channel());
+        let request = timed(ChangeKeyRequest {
+            signing_request: signing_request.into(),
+        });
+        let answer = client.answer(service.change_key(request)).await?;
+        Ok(Some(answer.certificate).filter(|chain| !chain.is_empty()))
+    }
+
     /// Returns the CAs and who depends on them.
     ///
     /// # Errors
@@ -390,16 +409,16 @@ impl Client {
             .own_cluster_answers)
     }
 
-    /// Revokes a holder's certificates. Returns the serial numbers that the servers knew.
+    /// Revokes a holder's certificates, and a user's tokens and invitations.
     ///
     /// # Errors
     /// The call failed.
     pub async fn revoke_holder(
         &self,
         request: RevokeHolderRequest,
-    ) -> Result<Vec<String>, ClientError> {
+    ) -> Result<RevokeHolderResponse, ClientError> {
         let mut service = TrustClient::new(self.channel());
-        Ok(self.answer(service.revoke(timed(request))).await?.serials)
+        self.answer(service.revoke(timed(request))).await
     }
 }
 

@@ -440,7 +440,7 @@ fn of_agent<T>(global: &GlobalArgs, answer: Result<T>, evidence: &mut Evidence) 
             .map_or("", |source| source.node.as_str());
         let remedy = match diagnosis::is_denied(&error) {
             true => {
-                "use the operator's role; `clustermesh explain` sends nothing, and works for readers"
+                "use the role of an operator or responder; `clustermesh explain` sends nothing, and works for readers"
             }
             false => {
                 "check that agent with `clustermesh-node status` or `clustermesh-vm doctor`, or name a pod on another node"

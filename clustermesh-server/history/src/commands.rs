@@ -48,7 +48,15 @@ fn first_change<'a>(sides: &'a [Value; 2], field: &str) -> Option<(String, [&'a 
 }
 
 fn of_roster(sides: [Membership; 2]) -> Option<Described> {
-    let has_left = sides[0].is_member() && !sides[1].is_member();
+    // A cluster that leaves may hear of its removal from the founder first. Its operator's command still has an entry.
+    let own = match sides
+        .each_ref()
+        .map(|of| (of.is_member(), of.is_expelled()))
+    {
+        [(true, _), (false, true)] => Some("removed"),
+        [(true, _) | (_, true), (false, false)] => Some("left"),
+        _ => None,
+    };
     let sides = sides.map(|membership| {
         let roster = membership.roster();
         let members = roster.present().map(|(name, of)| {
@@ -63,8 +71,8 @@ fn of_roster(sides: [Membership; 2]) -> Option<Described> {
         let links = roster.links.iter().map(|(one, other)| (format!("{one} and {other}"), json!(true)));
         json!({"members": Map::from_iter(members), "invitations": Map::from_iter(invitations), "links": Map::from_iter(links)})
     });
-    let (name, action) = if has_left {
-        ("this cluster".to_owned(), "left")
+    let (name, action) = if let Some(action) = own {
+        ("this cluster".to_owned(), action)
     } else if let Some((name, [old, new])) = first_change(&sides, "members") {
         let action = match new {
             Value::Null => "removed",
@@ -158,6 +166,7 @@ mod tests {
     #[test]
     fn each_edit_of_the_roster_is_named_without_the_hash_of_a_secret() {
         let invitation = Invitation {
+            made_by: String::new(),
             group: "test".to_owned(),
             is_founder: false,
             incarnation: 1,

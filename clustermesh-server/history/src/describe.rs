@@ -319,6 +319,7 @@ fn of_bookkeeping(
     let (kind, action) = match (list, flag("revoked")) {
         ("tokens", _) => ("Token", action),
         ("approvals", [_, Some(_)]) => ("VM", "approved"),
+        ("approvals", [Some(_), None]) => ("VM", "approval ended"),
         ("requests", _) if flag("denied") == [Some(false), Some(true)] => ("VM", "denied"),
         ("machines", [Some(false), Some(true) | None]) => ("VM", "revoked"),
         ("machines", [_, Some(false)]) => {

@@ -36,7 +36,7 @@ use crate::reader::{Kv, Reader};
 use crate::removals::Removed;
 use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
-use crate::trust::is_barred;
+use crate::trust::{is_barred, orders};
 
 pub use crate::members::{MACHINES_PREFIX, MachineRecord, is_removed, machine, machine_name};
 pub use ending::{plan_expel_machine, plan_leave, plan_revoke_machine, plan_take_name};
@@ -97,6 +97,9 @@ pub struct TokenRecord {
     /// The group whose grant it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<Group>,
+    /// The user who has made it. That user's revocation ends it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub made_by: String,
 }
 
 /// Namespace and labels that an operator gives a machine.
@@ -258,7 +261,10 @@ pub fn plan_revoke_token(reader: &dyn Reader, id: &str) -> Result<Plan<()>, Enro
 }
 
 /// Deletes all tokens and approvals, and the key that the lines of groups pin. Machines that joined with them stay.
+///
+/// Call it before the rotation bars its CAs, because the receipt must match a backup from before.
 pub fn revoke_tokens_and_approvals(draft: &mut Draft<'_>) {
+    Removed::AllGrants(orders(draft).barred.len()).note(draft);
     draft.delete(groups::LINE_KEY);
     for prefix in [TOKENS_PREFIX, requests::APPROVALS_PREFIX] {
         draft.guard_prefix(prefix);

@@ -30,6 +30,7 @@ pub mod spiffe;
 pub mod store_copy;
 pub mod trust;
 pub mod unsupported_rules;
+pub mod user_grants;
 
 mod agent_programs;
 mod holders;

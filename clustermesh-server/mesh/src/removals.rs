@@ -1,6 +1,6 @@
 //! Makes removals outlast a restore of the store.
 //!
-//! Each removal of a VM, token, invitation, cluster or link leaves a *receipt*: a keyed hash of what was removed. Nodes, VMs and the members
+//! Each removal of a VM, token, certificate, invitation, cluster or link leaves a *receipt*: a keyed hash of what was removed. Nodes, VMs and the members
 //! of a roster keep the receipts, and show them to a store that has lost changes. That store has the key from before the backup, so it
 //! recognises whom it has revived, and removes them again. Nobody else has the key, so no witness can forge a receipt or read one.
 
@@ -11,8 +11,8 @@ use clustermesh_api::roster::Incarnation;
 use sha2::{Digest as _, Sha256};
 
 use crate::allocate::Plan;
-use crate::enrolment::{self, machines, tokens};
-use crate::{ClusterSettings, Draft, Reader, roster};
+use crate::enrolment::{self, Approval, approvals, machines, tokens};
+use crate::{ClusterSettings, Draft, Reader, roster, trust};
 
 /// Agents and peers read nothing below the allocator's prefix.
 const SECRET_KEY: &str = "clustermesh.io/alloc/receipts/key";
@@ -30,11 +30,21 @@ pub(crate) enum Removed<'a> {
     Token(&'a str),
     /// The same, by its last use.
     UsedToken(&'a str),
+    /// That of a VM with this name, after its use or denial.
+    Approval(&'a str, &'a Approval),
     /// By the hash of its secret.
     Invitation(&'a str),
     Cluster(&'a str, &'a Incarnation),
     /// By its groups, and the version of the claim that made it.
     Link(&'a (String, String), u32),
+    /// A cluster's place in a group, by the version of the claim that made it.
+    Place(&'a str, &'a Incarnation, u32),
+    /// A cluster's standing as a founder, likewise.
+    Founder(&'a str, &'a Incarnation, u32),
+    /// All tokens and approvals, at a forced rotation of the CA. By the number of CAs that were barred before.
+    AllGrants(usize),
+    /// That of a peer, user or node, by its serial number.
+    Certificate(&'a str),
 }
 
 impl Removed<'_> {
@@ -42,9 +52,16 @@ impl Removed<'_> {
         let subject = match self {
             Self::Machine(key) => format!("machine {key}"),
             Self::Token(id) | Self::UsedToken(id) => format!("token {id}"),
+            Self::Approval(name, of) => {
+                format!("approval {name} {} {}", of.key_sha256, of.expires_unix_ms)
+            }
             Self::Invitation(secret) => format!("invitation {secret}"),
             Self::Cluster(name, of) => format!("cluster {name} {} {}", of.number, of.first_ca),
             Self::Link((one, other), version) => format!("link {one} {other} {version}"),
+            Self::Place(name, of, version) => format!("place {name} {} {version}", of.number),
+            Self::Founder(name, of, version) => format!("founder {name} {} {version}", of.number),
+            Self::AllGrants(barred) => format!("grants {barred}"),
+            Self::Certificate(serial) => format!("certificate {serial}"),
         };
         // The secret has a fixed length, and a truncated hash cannot be extended.
         let hash = Sha256::new()
@@ -59,9 +76,17 @@ impl Removed<'_> {
     /// Ordinary joins have a class of their own, so that they displace no revocation.
     const fn class(self) -> &'static str {
         match self {
-            Self::UsedToken(_) | Self::Invitation(_) => "used",
-            Self::Machine(_) | Self::Token(_) | Self::Cluster(..) | Self::Link(..) => "revoked",
+            Self::UsedToken(_) | Self::Approval(..) | Self::Invitation(_) => "used",
+            _ => "revoked",
         }
+    }
+
+    fn key(self, secret: &[u8]) -> String {
+        format!(
+            "{REMOVED_PREFIX}{}/{:016x}",
+            self.class(),
+            self.receipt(secret)
+        )
     }
 
     /// Adds its receipt to a plan.
@@ -78,8 +103,10 @@ impl Removed<'_> {
         {
             draft.delete(oldest.key);
         }
-        let key = format!("{prefix}{:016x}", self.receipt(&secret.value));
-        draft.put(key, newest.saturating_add(1).to_string());
+        draft.put(
+            self.key(&secret.value),
+            newest.saturating_add(1).to_string(),
+        );
     }
 }
 
@@ -130,6 +157,12 @@ pub fn plan_repeat(
         let plan = enrolment::plan_revoke_token(reader, &id).ok()?;
         Some((plan.txn, format!("token {id}")))
     };
+    let of_approvals = || {
+        let mut all = approvals(reader).into_iter();
+        let (name, approval) = all.find(|(name, of)| is_lost(Removed::Approval(name, of)))?;
+        let plan = enrolment::plan_deny(reader, &name, &approval.key_sha256, 0).ok()?;
+        Some((plan.txn, format!("the approval of VM {name}")))
+    };
     let of_roster = || {
         let plan = roster::plan(reader, |membership| membership.repeat_removal(&is_lost)).ok()?;
         Some((plan.txn, plan.result?))
@@ -141,7 +174,34 @@ pub fn plan_repeat(
         let plan = enrolment::plan_expel_machine(reader, settings, &name).ok()?;
         Some((plan.txn, format!("VM {name}")))
     };
-    let (txn, result) = of_tokens().or_else(of_roster).or_else(of_machines).unzip();
+    // The store has no other trace of these two removals than their receipts.
+    let is_due = |removed: Removed<'_>| {
+        let secret = secret.as_ref();
+        is_lost(removed)
+            && secret.is_some_and(|kv| reader.get(removed.key(&kv.value).as_bytes()).is_none())
+    };
+    let of_rotation = || {
+        is_due(Removed::AllGrants(trust::orders(reader).barred.len())).then(|| {
+            let mut draft = Draft::new(reader);
+            enrolment::revoke_tokens_and_approvals(&mut draft);
+            (draft.into_txn(), "all tokens and approvals".to_owned())
+        })
+    };
+    let of_certificates = || {
+        let (holder, seen) = trust::revocable_keys(reader)
+            .find(|(_, seen)| is_due(Removed::Certificate(&seen.serial)))?;
+        let serials = [seen.serial];
+        let plan = trust::plan_revocation(reader, &serials, |orders| {
+            orders.unlisted.extend(serials.clone())
+        });
+        Some((plan.txn, format!("a certificate of {holder}")))
+    };
+    let found = of_rotation()
+        .or_else(of_tokens)
+        .or_else(of_approvals)
+        .or_else(of_roster)
+        .or_else(of_machines);
+    let (txn, result) = found.or_else(of_certificates).unzip();
     Plan {
         txn: txn.unwrap_or_default(),
         result,
@@ -201,6 +261,7 @@ mod tests {
                 uses_left: 1,
                 forget_after_seconds: 0,
                 group: None,
+                made_by: String::new(),
             };
             let plan = plan_create_token(&lab.reader, id, &token, 0).unwrap();
             commit(&mut lab.reader, plan);
@@ -251,6 +312,71 @@ mod tests {
         assert!(machine(&backup.reader, "first").unwrap().revoked);
         assert!(lost(&backup.reader, &shown).is_empty());
         assert!(repeated(&mut lab(2), &shown).is_empty());
+    }
+
+    #[test]
+    fn a_backup_ends_all_tokens_after_a_forced_rotation() {
+        let (later, mut backup) = (lab(1), lab(1));
+        let mut draft = Draft::new(&later.reader);
+        enrolment::revoke_tokens_and_approvals(&mut draft);
+        assert_eq!(
+            repeated(&mut backup, &receipts(&draft)),
+            ["all tokens and approvals"]
+        );
+        assert!(tokens(&backup.reader).is_empty());
+    }
+
+    #[test]
+    fn a_backup_ends_an_approval_that_was_taken_back() {
+        let [mut later, mut backup] = [1, 1].map(|secret| {
+            let mut lab = lab(secret);
+            let approving = enrolment::Approving {
+                node: "late".to_owned(),
+                key: "ab".repeat(32),
+                grant: enrolment::Grant {
+                    namespace: "shop".to_owned(),
+                    ..Default::default()
+                },
+                expires_unix_ms: 1,
+            };
+            let plan = enrolment::plan_approve(&lab.reader, &lab.settings, &approving, 0).unwrap();
+            commit(&mut lab.reader, plan);
+            lab
+        });
+        let plan = enrolment::plan_deny(&later.reader, "late", "", 0).unwrap();
+        commit(&mut later.reader, plan);
+        assert_eq!(
+            repeated(&mut backup, &receipts(&later.reader)),
+            ["the approval of VM late"]
+        );
+        assert!(approvals(&backup.reader).is_empty());
+    }
+
+    #[test]
+    fn a_backup_revokes_a_certificate_again_and_only_that_one() {
+        let [mut later, mut backup] = [1, 1].map(|secret| {
+            let mut lab = lab(secret);
+            let keys = [("west", "0a"), ("north", "0b")].map(|(peer, serial)| {
+                let seen = trust::Seen {
+                    serial: serial.to_owned(),
+                    ..Default::default()
+                };
+                (trust::Kind::Peer, peer.to_owned(), seen)
+            });
+            let plan = trust::plan_seen(&lab.reader, &keys);
+            commit(&mut lab.reader, plan);
+            lab
+        });
+        let plan = trust::plan_revocation(&later.reader, &["0a".to_owned()], |_| ());
+        commit(&mut later.reader, plan);
+        assert_eq!(
+            repeated(&mut backup, &receipts(&later.reader)),
+            ["a certificate of peer west"]
+        );
+        assert_eq!(
+            Vec::from_iter(trust::orders(&backup.reader).unlisted),
+            ["0a"]
+        );
     }
 
     #[test]

@@ -354,7 +354,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Writes the receipts of the members, links and invitations that a change has ended. Only a founder could repeat that.
+    /// Writes the receipts of the members, founders, places in groups, links and invitations that a change has ended. Only a founder could repeat that.
     fn note_removals(&self, after: &Self, draft: &mut Draft<'_>) {
         if after.as_founder().is_err() {
             return;
@@ -363,6 +363,17 @@ impl Membership {
         for (name, member) in members.present() {
             if left.has_ended(name, member.incarnation.number) {
                 Removed::Cluster(name, &member.incarnation).note(draft);
+            }
+        }
+        for (name, entry) in self.claims.view().entries {
+            let now = left
+                .member(name)
+                .filter(|now| now.incarnation == *entry.incarnation);
+            if now.is_some_and(|now| now.group != entry.group.1) {
+                Removed::Place(name, entry.incarnation, entry.group.0).note(draft);
+            }
+            if entry.is_founder() && now.is_some_and(|now| !now.is_founder) {
+                Removed::Founder(name, entry.incarnation, entry.founder.0).note(draft);
             }
         }
         for (groups, (version, is_linked)) in self.claims.view().links {
@@ -408,6 +419,42 @@ impl Membership {
                 is_cut: true,
             }])?;
             return Ok(Some(name));
+        }
+        let demoted = self.claims.view().entries.into_iter().find(|(name, of)| {
+            *name != self.name
+                && of.is_founder()
+                && is_lost(Removed::Founder(name, of.incarnation, of.founder.0))
+        });
+        if let Some((name, entry)) = demoted {
+            let ordinary = Fact::Founder {
+                version: entry.founder.0.saturating_add(1),
+                is_demoted: true,
+            };
+            let (claim, told) = (
+                Claim::member(name, entry.incarnation, ordinary),
+                format!("{name} as a founder"),
+            );
+            self.decide(&[claim])?;
+            return Ok(Some(told));
+        }
+        let moved = self
+            .claims
+            .view()
+            .entries
+            .into_iter()
+            .find(|(name, of)| is_lost(Removed::Place(name, of.incarnation, of.group.0)));
+        if let Some((name, entry)) = moved {
+            // A receipt does not tell the new group. The members keep the lost claim, because its version is a later time.
+            let alone = Fact::Group {
+                version: entry.group.0.saturating_add(1),
+                group: format!("moved-{name}"),
+            };
+            let (claim, told) = (
+                Claim::member(name, entry.incarnation, alone),
+                format!("{name} from its earlier group"),
+            );
+            self.decide(&[claim])?;
+            return Ok(Some(told));
         }
         let roster = self.roster();
         let mut others = roster.present().filter(|(name, _)| *name != self.name);

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::allocate::Plan;
 use crate::members::is_removed;
+use crate::removals::Removed;
 use crate::{Draft, Reader, keys, sessions};
 
 /// The key of the [`Orders`].
@@ -128,6 +129,9 @@ pub struct Orders {
     pub rotation: Option<Rotation>,
     /// Revocation lists that some replica may lack, PEM.
     pub crls: String,
+    /// Serial numbers that a restored store has revoked again. The leader turns them into revocation lists.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unlisted: BTreeSet<String>,
     /// By peer, and by `user/NAME`: certificates issued before this second are revoked, also those that no server has seen.
     pub revoked_before: BTreeMap<String, i64>,
     /// CAs from before a forced rotation. Enrolment takes no VM back whose last certificate is theirs.
@@ -154,7 +158,19 @@ pub fn orders(reader: &dyn Reader) -> Orders {
 
 /// Changes the orders.
 pub fn plan_orders(reader: &dyn Reader, change: impl FnOnce(&mut Orders)) -> Plan<()> {
+    plan_revocation(reader, &[], change)
+}
+
+/// The same for a change that revokes the certificates with these serial numbers.
+pub fn plan_revocation(
+    reader: &dyn Reader,
+    serials: &[String],
+    change: impl FnOnce(&mut Orders),
+) -> Plan<()> {
     let (before, mut draft) = (orders(reader), Draft::new(reader));
+    for serial in serials {
+        Removed::Certificate(serial).note(&mut draft);
+    }
     let mut after = before.clone();
     change(&mut after);
     if after != before {
@@ -180,6 +196,20 @@ pub fn keys_of_user(reader: &dyn Reader, name: &str) -> Vec<Seen> {
     let own = holders.iter().filter(|holder| user_of(holder) == name);
     own.flat_map(|holder| keys_of(reader, Kind::User, holder))
         .collect()
+}
+
+/// The recorded keys of all peers, users and nodes, each with a description of its holder.
+pub(crate) fn revocable_keys(reader: &dyn Reader) -> impl Iterator<Item = (String, Seen)> {
+    [Kind::Peer, Kind::User, Kind::Node]
+        .into_iter()
+        .flat_map(move |kind| {
+            names_under(reader, &kind.prefix())
+                .into_iter()
+                .flat_map(move |name| {
+                    let keys = keys_of(reader, kind, &name).into_iter();
+                    keys.map(move |seen| (format!("{} {name}", kind.as_str()), seen))
+                })
+        })
 }
 
 /// The key of a peer or a user in [`Orders::revoked_before`].

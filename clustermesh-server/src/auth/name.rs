@@ -18,6 +18,13 @@ impl Caller {
         self.user_id.as_deref().filter(|_| self.is_vouched)
     }
 
+    /// The name by which `ca revoke user` means the caller.
+    #[must_use]
+    pub fn user_name(&self) -> Option<String> {
+        let name = self.user_id.as_deref().or(self.common_name.as_deref());
+        name.map(str::to_owned)
+    }
+
     /// `NAME at ADDRESS`. `user` is the owner of the call's token, if it has one.
     #[must_use]
     pub fn describe(&self, user: Option<&str>) -> String {

@@ -136,6 +136,7 @@ fn token_record(
         uses_left: uses,
         forget_after_seconds: asked.forget_after_seconds,
         group: None,
+        made_by: String::new(),
     };
     if !asked.group.is_empty() {
         check_dns_label(&asked.group)
@@ -300,9 +301,13 @@ impl Machines for MachinesService {
     ) -> Result<Response<CreateTokenResponse>, Status> {
         let planner = self.planner_for(&request)?;
         self.permit(&request, Access::Write).await?;
+        let made_by = Caller::of(&request)?.user_name().unwrap_or_default();
         let asked = request.into_inner();
         let (shared, secret, with_program) = (&self.shared, new_token(), asked.with_program);
-        let record = token_record(asked, &shared.settings.name, &secret)?;
+        let record = TokenRecord {
+            made_by,
+            ..token_record(asked, &shared.settings.name, &secret)?
+        };
         let url = shared.join_url()?.ok_or_else(|| {
             Status::failed_precondition(
                 "the server does not know how machines reach it: set enrolment.url in its configuration",

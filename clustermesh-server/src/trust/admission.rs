@@ -3,8 +3,9 @@
 //! Everything here comes from a certificate that a server has verified. Holders say nothing about themselves.
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
-use clustermesh_ca::{Authority, Certificate};
+use clustermesh_ca::{Authority, Certificate, Profile, Request, Subject};
 use clustermesh_mesh::enrolment::is_removed;
 use clustermesh_mesh::trust::{
     Kind, Seen, is_member, keys_of, orders, revocation_key, user_of, with_seen,
@@ -162,7 +163,7 @@ impl Trust {
         keys.find(|known| known.key_id == certificate.key_id)
     }
 
-    /// Refuses a peer's or a user's certificate from before its revocation, which no list names if no server had seen it.
+    /// Refuses a certificate from before its revocation, which no list names if no server had seen it.
     ///
     /// # Errors
     /// The reason, with its remedy.
@@ -173,7 +174,11 @@ impl Trust {
         let (name, remedy) = match kind {
             Kind::Peer => (name.as_str(), "connect the clusters again"),
             Kind::User => (user_of(&name), "ask an operator for a new one"),
-            Kind::Server | Kind::Node => return Ok(()),
+            Kind::Node => (
+                name.as_str(),
+                "issue a new one with `clustermesh dev-ca issue node`",
+            ),
+            Kind::Server => return Ok(()),
         };
         match self
             .read(orders)
@@ -186,14 +191,6 @@ impl Trust {
             )),
             _ => Ok(()),
         }
-    }
-
-    /// The name of the user that `certificate` belongs to.
-    pub(super) fn user_name(&self, certificate: &Certificate) -> Option<String> {
-        let named = self
-            .named(certificate)
-            .filter(|named| named.kind == Kind::User)?;
-        Some(user_of(&named.name).to_owned())
     }
 
     /// The longest life of a successor. `None`: successors end when this certificate does.
@@ -291,6 +288,28 @@ impl Trust {
             is_lapsed,
             "certificate renewed"
         );
+        Ok(chain)
+    }
+
+    /// The name of the peer that holds `certificate`, if this server renews its certificates.
+    pub(super) fn renewing_peer(&self, certificate: &Certificate) -> Option<String> {
+        let named = self.named(certificate)?;
+        let renews = named.kind == Kind::Peer
+            && !named.is_of_server
+            && self.seen(certificate).is_ours
+            && self.life_max(&named, certificate).is_some();
+        renews.then_some(named.name)
+    }
+
+    /// Returns the chain for a further key of `peer`.
+    pub(super) fn certify_peer(&self, peer: &str, key: &Request) -> Result<String, Status> {
+        let name = format!("remote-{peer}");
+        let subject = Subject::new(Profile::Peer, peer, &name);
+        let life = Duration::from_secs(PEER_LIFE_SECONDS.unsigned_abs());
+        let chain = self.signer()?.sign(key, subject, SystemTime::now(), life);
+        let chain = chain.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        self.enrolment.issued.inc();
+        info!(peer, "certificate issued for a peer's next key");
         Ok(chain)
     }
 

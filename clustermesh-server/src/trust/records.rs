@@ -107,6 +107,17 @@ impl Trust {
         if self.store.leading_term().is_none() {
             return Ok(());
         }
+        let unlisted = Vec::from_iter(self.read(orders).unlisted);
+        if !unlisted.is_empty() {
+            let crls = self.revocation_lists(&unlisted)?;
+            commit(planner, move |reader, _| {
+                plan_orders(reader, |orders| {
+                    orders.crls += &crls;
+                    orders.unlisted.retain(|serial| !unlisted.contains(serial));
+                })
+            })
+            .await?;
+        }
         self.advance(planner).await?;
         if let Ok(Some(next)) = next {
             begin(planner, next).await?;
@@ -168,7 +179,6 @@ impl Trust {
         commit(planner, move |reader, _| {
             let mut draft = Draft::new(reader);
             if orders(reader) == before {
-                draft.absorb(plan_orders(reader, |orders| orders.clone_from(&after)).txn);
                 // Until now, the holder of a leaked key could create them.
                 if ends_forced {
                     revoke_tokens_and_approvals(&mut draft);
@@ -181,6 +191,7 @@ impl Trust {
                         draft.absorb(ended.txn);
                     }
                 }
+                draft.absorb(plan_orders(reader, |orders| orders.clone_from(&after)).txn);
             }
             Plan {
                 txn: draft.into_txn(),

@@ -3,18 +3,22 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use clustermesh_ca::{Authority, Bundle};
+use clustermesh_ca::{Authority, Bundle, public_key_of};
 use clustermesh_client::trust::read;
 use clustermesh_core::auth::Access;
+use clustermesh_mesh::Reader;
+use clustermesh_mesh::enrolment::machine;
 use clustermesh_mesh::trust::{
-    Holder, Kind, Skip, Stage, holders, keys_of, keys_of_user, orders, plan_orders, revocation_key,
+    Holder, Kind, Skip, Stage, holders, keys_of, keys_of_user, orders, plan_revocation,
+    revocation_key,
 };
+use clustermesh_mesh::user_grants::plan_end_grants;
 use clustermesh_process::tls::Expiry;
 use clustermesh_process::tls::strangers::issuing_authority;
 use clustermesh_rpc::v1::{
-    CaStatus, DescribeCaRequest, RefreshRequest, RefreshResponse, RevokeHolderRequest,
-    RevokeHolderResponse, RotateCaRequest, TrustVersion, TrustVersionRequest, ca_status,
-    trust_server,
+    CaStatus, ChangeKeyRequest, ChangeKeyResponse, DescribeCaRequest, RefreshRequest,
+    RefreshResponse, RevokeHolderRequest, RevokeHolderResponse, RotateCaRequest, TrustVersion,
+    TrustVersionRequest, ca_status, trust_server,
 };
 use tonic::{Request, Response, Status};
 use tracing::info;
@@ -42,6 +46,17 @@ fn short(key_id: &str) -> String {
 }
 
 impl Trust {
+    /// Returns a list, PEM, for each of the serial numbers that is not yet revoked.
+    pub(super) fn revocation_lists(&self, serials: &[String]) -> Result<String, Status> {
+        let (signer, revoked) = (self.signer()?, self.roster().revoked);
+        let list = |serial| {
+            let serial = hex::decode(serial).map_err(failed)?;
+            signer.revoke(&serial, SystemTime::now()).map_err(failed)
+        };
+        let open = serials.iter().filter(|serial| !revoked.contains(*serial));
+        open.map(list).collect()
+    }
+
     pub(super) fn status(&self) -> CaStatus {
         let (view, orders) = (self.files.view(), self.read(orders));
         let (replicas, now_ms) = (self.store.members(), clustermesh_raft::wall_clock());
@@ -187,6 +202,52 @@ impl trust_server::Trust for TrustService {
         }))
     }
 
+    async fn change_key(
+        &self,
+        request: Request<ChangeKeyRequest>,
+    ) -> Result<Response<ChangeKeyResponse>, Status> {
+        let (caller, trust) = (Caller::of(&request)?, &self.trust);
+        caller.check_known()?;
+        let held = caller.certificate();
+        let peer = held.and_then(|held| trust.renewing_peer(held));
+        let (held, name) = held.zip(peer).ok_or_else(|| {
+            Status::permission_denied(
+                "only a listed peer with a certificate of this cluster's CA can change its key",
+            )
+        })?;
+        trust
+            .check_not_revoked(held)
+            .map_err(Status::permission_denied)?;
+        let wanted = clustermesh_ca::Request::from_der(&request.get_ref().signing_request)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        if public_key_of(&held.der).as_deref() != Some(wanted.public_key()) {
+            let certificate = trust.certify_peer(&name, &wanted)?;
+            return Ok(Response::new(ChangeKeyResponse { certificate }));
+        }
+        trust.observe(held, true);
+        trust.flush(&self.planner).await?;
+        // The newest key is listed first. A replica that still has an earlier key must not revoke its successor.
+        let keys = trust.read(|reader| keys_of(reader, Kind::Peer, &name));
+        let earlier = keys
+            .into_iter()
+            .skip_while(|seen| seen.key_id != held.key_id);
+        let serials = Vec::from_iter(earlier.skip(1).map(|seen| seen.serial));
+        let crls = trust.revocation_lists(&serials)?;
+        if !crls.is_empty() {
+            info!(
+                peer = name,
+                ?serials,
+                "revoking the certificates of a peer's earlier keys"
+            );
+            commit(
+                &self.planner.by(format!("peer {name}")),
+                move |reader, _| plan_revocation(reader, &serials, |orders| orders.crls += &crls),
+            )
+            .await?;
+        }
+        Ok(Response::new(ChangeKeyResponse::default()))
+    }
+
     async fn describe(
         &self,
         request: Request<DescribeCaRequest>,
@@ -241,30 +302,40 @@ impl trust_server::Trust for TrustService {
         request: Request<RevokeHolderRequest>,
     ) -> Result<Response<RevokeHolderResponse>, Status> {
         let by = self.permit(&request, Access::Write).await?;
-        let (trust, signer) = (&self.trust, self.trust.signer()?);
-        let own_name = Caller::of(&request)?
-            .certificate()
-            .and_then(|own| trust.user_name(own));
+        let trust = &self.trust;
+        let own_name = Caller::of(&request)?.user_name();
         let RevokeHolderRequest { kind, name, serial } = request.into_inner();
-        let kind = [Kind::Peer, Kind::User]
+        let kind = [Kind::Peer, Kind::User, Kind::Node]
             .into_iter()
             .find(|known| known.as_str() == kind);
-        let kind = kind
-            .ok_or_else(|| Status::invalid_argument("only peers and users can be revoked here"))?;
+        let kind = kind.ok_or_else(|| {
+            Status::invalid_argument("only peers, users and nodes can be revoked here")
+        })?;
         let is_peer = kind == Kind::Peer;
-        if !is_peer && serial.is_empty() && own_name.as_ref() == Some(&name) {
+        if kind == Kind::Node {
+            if trust.read(|reader| machine(reader, &name)).is_some() {
+                return Err(failed(format!(
+                    "{name} is a VM; run `clustermesh vm revoke {name}`"
+                )));
+            }
+            if trust.is_on_kubernetes() {
+                return Err(failed(format!(
+                    "a node gets its certificates from Kubernetes; run `kubectl delete node {name}`"
+                )));
+            }
+        }
+        // The servers record no certificates of Kubernetes' users, so their tokens may be all that is known of them.
+        let is_whole_user = kind == Kind::User && serial.is_empty();
+        if is_whole_user && own_name.as_ref() == Some(&name) {
             return Err(failed(format!(
                 "your own certificate is of user {name}, so this would lock you out; use another operator's certificate, or --serial"
             )));
         }
         trust.flush(&self.planner).await?;
         let (keys, roster) = (
-            trust.read(|reader| {
-                if is_peer {
-                    keys_of(reader, kind, &name)
-                } else {
-                    keys_of_user(reader, &name)
-                }
+            trust.read(|reader| match kind {
+                Kind::User => keys_of_user(reader, &name),
+                _ => keys_of(reader, kind, &name),
             }),
             trust.roster(),
         );
@@ -280,21 +351,18 @@ impl trust_server::Trust for TrustService {
                 "peer {name} has its certificate from the shared CA; add that CA's revocation list to its ca.crt"
             )));
         }
-        if serials.is_empty() && !(is_peer && serial.is_empty() && roster.peers.contains(&name)) {
+        let is_known = (is_peer && serial.is_empty() && roster.peers.contains(&name))
+            || (is_whole_user
+                && !trust
+                    .read(|reader| plan_end_grants(reader, &name).result)
+                    .is_empty());
+        if serials.is_empty() && !is_known {
             return Err(Status::not_found(format!(
                 "no such certificate of {} {name} is known; `clustermesh ca status -o json` lists them",
                 kind.as_str()
             )));
         }
-        let mut crls = String::new();
-        for serial in serials
-            .iter()
-            .filter(|serial| !roster.revoked.contains(*serial))
-        {
-            crls += &signer
-                .revoke(&hex::decode(serial).map_err(failed)?, SystemTime::now())
-                .map_err(failed)?;
-        }
+        let crls = trust.revocation_lists(&serials)?;
         info!(
             by,
             kind = kind.as_str(),
@@ -302,8 +370,9 @@ impl trust_server::Trust for TrustService {
             ?serials,
             "revoking certificates"
         );
-        commit(&self.planner.by(by), move |reader, now_ms| {
-            plan_orders(reader, |orders| {
+        let (revoked, user, planner) = (serials.clone(), name.clone(), self.planner.by(by));
+        commit(&planner, move |reader, now_ms| {
+            plan_revocation(reader, &revoked, |orders| {
                 orders.crls += &crls;
                 if serial.is_empty() {
                     orders
@@ -313,6 +382,11 @@ impl trust_server::Trust for TrustService {
             })
         })
         .await?;
-        Ok(Response::new(RevokeHolderResponse { serials }))
+        let mut ended = Vec::new();
+        if is_whole_user {
+            let plan = move |reader: &dyn Reader, _| Ok::<_, !>(plan_end_grants(reader, &user));
+            ended = planner.commit(plan).await?.result;
+        }
+        Ok(Response::new(RevokeHolderResponse { serials, ended }))
     }
 }

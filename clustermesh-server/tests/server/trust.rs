@@ -96,6 +96,7 @@ async fn a_peers_revocation_also_ends_connections_whose_certificates_are_not_on_
             .revoke_holder(request)
             .await
             .unwrap()
+            .serials
             .len(),
         8
     );
@@ -128,12 +129,48 @@ async fn one_revocation_ends_all_certificates_of_a_user_and_no_others() {
         let error = operator.revoke_holder(revoke(name)).await.unwrap_err();
         assert!(error.to_string().contains(said), "{error}");
     }
-    let serials = operator.revoke_holder(revoke("bob")).await.unwrap();
-    assert_eq!(serials.len(), 2);
+    let kept = token(&operator, 1).await.info.unwrap().id;
+    let of_bob = token(&cluster.client(pki.issue("operator", "c1", "bob")), 1).await;
+    let revoked = operator.revoke_holder(revoke("bob")).await.unwrap();
+    assert_eq!(revoked.serials.len(), 3);
+    assert_eq!(
+        revoked.ended,
+        [format!("token {}", of_bob.info.unwrap().id)]
+    );
+    let left = operator.tokens().await.unwrap();
+    assert_eq!(
+        Vec::from_iter(left.into_iter().map(|token| token.id)),
+        [kept]
+    );
     for stream in &mut streams {
         until_closed(stream).await;
     }
     operator.ca_status().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoked_node_loses_its_connection_and_no_other_does() {
+    let pki = Pki::new();
+    let cluster = cluster_with(&pki, 1, "").await;
+    let open = async |name| {
+        let mut stream = tls_stream(
+            cluster.address(),
+            &pki.issue("node", "c1", name),
+            b"http/1.1",
+        )
+        .await;
+        assert!(is_served(&mut stream).await);
+        stream
+    };
+    let (mut stolen, mut other) = (open("n1").await, open("n2").await);
+    let request = RevokeHolderRequest {
+        kind: "node".to_owned(),
+        name: "n1".to_owned(),
+        serial: String::new(),
+    };
+    cluster.operator(&pki).revoke_holder(request).await.unwrap();
+    until_closed(&mut stolen).await;
+    assert!(is_served(&mut other).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ kinds! {
 
     /// Within the last hour, the store has started from a backup of Kubernetes objects. VMs, tokens, peers and certificates that were revoked after that backup are valid again.
     RESTORED = "store-restored", Warning, check "store",
-    remedy "repeat each later `clustermesh ca revoke` and `disconnect`; unless a node, VM or member from before has returned, also `vm revoke`, `vm token revoke` and `mesh remove`; this warning ends after an hour";
+    remedy "repeat each later `clustermesh disconnect`; unless a node, VM or member from before has returned, also `ca revoke`, `vm revoke`, `vm token revoke` and `mesh remove`; this warning ends after an hour";
 
     /// VMs have had no session since the store started from its copy. Peers keep using them, but they know none of the new nodes and pods.
     VM_NOT_RETURNED = "vm-not-returned", Warning, check "agents", grace 30,

@@ -243,6 +243,7 @@ mod tests {
             uses: 1,
             uses_left: 1,
             group: None,
+            made_by: String::new(),
             forget_after_seconds: 0,
         };
         let plan = plan_create_token(&lab.reader, "t1", &token, lab.now_unix_ms).unwrap();

@@ -15,6 +15,7 @@ use crate::allocate::Plan;
 use crate::draft::Draft;
 use crate::members::{APPROVAL_PROOF, machine};
 use crate::reader::Reader;
+use crate::removals::Removed;
 use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
@@ -206,6 +207,7 @@ pub fn plan_ask(
         };
         admit(&mut draft, settings, &admission, now_unix_ms)?;
         draft.delete(approval_key(node));
+        Removed::Approval(node, &approval).note(&mut draft);
         draft.delete(request_key(node, key_sha256));
         return Ok(Plan {
             txn: draft.into_txn(),
@@ -411,7 +413,8 @@ pub fn plan_deny(
     if found.is_empty() && approved.is_none() {
         return Err(EnrolmentError::NoRequest(node.to_owned()));
     }
-    if approved.is_some() {
+    if let Some((_, approval)) = &approved {
+        Removed::Approval(node, approval).note(&mut draft);
         let key = approval_key(node);
         draft.guard(key.clone());
         draft.delete(key);

@@ -29,6 +29,7 @@ fn token(uses: u32) -> TokenRecord {
         uses,
         uses_left: uses,
         group: None,
+        made_by: String::new(),
         forget_after_seconds: 0,
     }
 }

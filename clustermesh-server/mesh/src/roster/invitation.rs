@@ -25,6 +25,9 @@ pub struct Invitation {
     pub secret_sha256: String,
     /// By the founder's clock.
     pub expires_unix_seconds: i64,
+    /// The user who has made it. That user's revocation ends it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub made_by: String,
 }
 
 /// A cluster that wants to join.
@@ -150,6 +153,14 @@ impl Membership {
         unused
             .map(drop)
             .ok_or_else(|| RosterError::UnknownInvitation(name.to_owned()))
+    }
+
+    /// Ends the invitations that `user` has made, and returns their names.
+    pub(crate) fn revoke_made_by(&mut self, user: &str) -> Vec<String> {
+        let ended = self
+            .invitations
+            .extract_if(.., |_, held| held.made_by == user);
+        ended.map(|(name, _)| name).collect()
     }
 
     /// Ends all invitations.

@@ -30,6 +30,7 @@ fn newcomer(name: &str, ca: &str) -> Newcomer {
 
 fn invitation(founder: &Membership, name: &str, group: &str, is_founder: bool) -> Invitation {
     Invitation {
+        made_by: String::new(),
         group: group.to_owned(),
         is_founder,
         incarnation: founder.next_incarnation(name),

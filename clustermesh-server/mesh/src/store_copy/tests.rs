@@ -72,6 +72,7 @@ fn with_token() -> Lab {
         uses: 2,
         uses_left: 2,
         group: None,
+        made_by: String::new(),
         forget_after_seconds: 100,
     };
     let plan = plan_create_token(&lab.reader, "t1", &token, 0).unwrap();

@@ -34,7 +34,7 @@ const CONNECTIONS_OF_ONE_MACHINE_MAX: usize = 32 + LANES_MAX;
 const KNOWN_ADDRESSES_MAX: usize = 4_096;
 const WARN_EVERY: Duration = Duration::from_secs(10);
 /// Everything that a peer's server calls.
-const PEER_CALLS: [&str; 12] = [
+const PEER_CALLS: [&str; 13] = [
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Watch/Watch",
@@ -45,6 +45,7 @@ const PEER_CALLS: [&str; 12] = [
     "/clustermesh.v1.Relay/Open",
     "/clustermesh.v1.ReverseTunnel/Offer",
     "/clustermesh.v1.ReverseTunnel/Take",
+    "/clustermesh.v1.Trust/ChangeKey",
     "/clustermesh.v1.Trust/Version",
     crate::trust::REFRESH,
 ];

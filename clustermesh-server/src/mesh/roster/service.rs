@@ -111,7 +111,7 @@ impl RosterService {
 
     async fn make_token(
         &self,
-        by: &str,
+        (by, user): (&str, String),
         asked: InviteClusterRequest,
     ) -> Result<InviteClusterResponse, Status> {
         let (shared, name) = (&self.0, asked.name.clone());
@@ -136,6 +136,7 @@ impl RosterService {
                 incarnation: membership.next_incarnation(&asked.name),
                 secret_sha256: secret_sha256.clone(),
                 expires_unix_seconds: now + i64::from(ttl),
+                made_by: user.clone(),
             };
             membership.invite(&asked.name, invitation.clone(), now)?;
             if invitation.incarnation > 1 && !asked.replace {
@@ -215,7 +216,8 @@ impl roster_server::Roster for RosterService {
         request: Request<InviteClusterRequest>,
     ) -> Answer<InviteClusterResponse> {
         let by = self.permit(&request, Access::Write).await?;
-        let made = self.make_token(&by, request.into_inner()).await?;
+        let user = Caller::of(&request)?.user_name().unwrap_or_default();
+        let made = self.make_token((&by, user), request.into_inner()).await?;
         info!(by, invitation = ?made.invitation, "invited a cluster");
         Ok(Response::new(made))
     }

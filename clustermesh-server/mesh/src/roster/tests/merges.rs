@@ -283,6 +283,35 @@ fn a_member_names_what_a_restored_founder_has_lost_until_that_is_repeated() {
 }
 
 #[test]
+fn a_restored_founder_repeats_a_demotion_and_a_departure_from_a_group() {
+    let [mut founder, _, mut member] = mesh(["a", "x", "m"], 2);
+    let mut restored = founder.clone();
+    let mut store = MapReader::default();
+    let mut draft = Draft::new(&store);
+    crate::removals::ensure_secret(&mut draft, 1);
+    let txn = draft.into_txn();
+    crate::test_support::commit(&mut store, Plan { txn, result: () });
+    founder.edit(&set("m", Some("test"), None), NOW).unwrap();
+    founder.edit(&set("x", None, Some(false)), NOW).unwrap();
+    let mut later = Draft::new(&store);
+    restored.note_removals(&founder, &mut later);
+    let is_lost = |removed: Removed<'_>| {
+        let mut draft = Draft::new(&store);
+        removed.note(&mut draft);
+        crate::removals::lost(&later, &crate::removals::receipts(&draft)).is_empty()
+    };
+
+    let repeated = std::iter::from_fn(|| restored.repeat_removal(&is_lost).unwrap());
+    assert_eq!(repeated.take(9).count(), 2);
+    assert_eq!(restored.founders(), "a");
+    let groups = |of: &Membership| ["m", "x"].map(|name| of.roster().members[name].group.clone());
+    assert_eq!(groups(&restored), ["moved-m", "prod"]);
+    member.hear(&founder.message());
+    member.hear(&restored.message());
+    assert_eq!(groups(&member), ["test", "prod"]);
+}
+
+#[test]
 fn a_founder_neither_outbids_its_demotion_nor_leaves_a_successor() {
     let [mut honest, mut liar, mut member] = mesh(["a", "b", "m"], 2);
     honest.edit(&set("b", None, Some(false)), NOW).unwrap();
