@@ -416,7 +416,14 @@ impl Config {
         let peers = self
             .peers
             .iter_mut()
-            .flat_map(|peer| [&mut peer.ca, &mut peer.cert, &mut peer.key])
+            .flat_map(|peer| {
+                [
+                    &mut peer.ca,
+                    &mut peer.cert,
+                    &mut peer.key,
+                    &mut peer.next_key,
+                ]
+            })
             .flatten();
         let replica = self.replica.iter_mut().flat_map(ReplicaSection::paths_mut);
         let enrolment = self.enrolment.iter_mut();

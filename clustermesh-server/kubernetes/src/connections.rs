@@ -46,6 +46,8 @@ const NOT_FOUND: u16 = 404;
 /// Conditions of an object.
 const ACCEPTED: &str = "Accepted";
 const READY: &str = "Ready";
+/// The message of `Accepted` during a change of the key.
+const OLD_KEY: &str = "the key still derives from an earlier CA; it is replaced once the peer is connected, and newer than 0.3.0";
 
 /// Serves the objects of one cluster.
 pub struct Keeper {
@@ -159,7 +161,7 @@ impl Keeper {
             Some((one.name.clone(), fault.to_string()))
         }));
         self.tell(&config, faults);
-        self.report(&api, &objects, &plan).await
+        self.report(&api, &objects, &plan, &known).await
     }
 
     async fn config(&self) -> Result<ConfigMap> {
@@ -221,6 +223,7 @@ impl Keeper {
         api: &Api<ClusterConnection>,
         objects: &[ClusterConnection],
         plan: &Plan,
+        known: &BTreeMap<String, Peer>,
     ) -> Result<()> {
         if objects.is_empty() {
             return Ok(());
@@ -238,7 +241,14 @@ impl Keeper {
                 continue;
             };
             let now = Time(Timestamp::now());
-            let wanted = conditions(object, verdict, peers.as_deref(), &now);
+            let mut wanted = conditions(object, verdict, peers.as_deref(), &now);
+            if verdict.is_ok()
+                && known
+                    .get(name)
+                    .is_some_and(|peer| peer.pending_key().is_some())
+            {
+                OLD_KEY.clone_into(&mut wanted[0].message);
+            }
             if wanted == object.status.conditions {
                 continue;
             }
@@ -256,33 +266,33 @@ impl Keeper {
     }
 }
 
-/// Completes the peer of a ClusterConnection. While the object has the same certificates, their renewals and their key stay, also
-/// after a rotation of either cluster's CA.
+/// Completes the peer of a ClusterConnection. While the object has the same certificates, their renewals stay, also after a rotation
+/// of either cluster's CA. The holder of this cluster's earlier CA could derive the key, so that rotation gives the peer a next key.
 fn with_credentials(peer: Peer, known: Option<&Peer>, ca: &Pair) -> Result<Peer, Fault> {
+    let derived = |is_wanted: &dyn Fn(&str) -> bool| {
+        connection_key(ca, is_wanted).map_err(|error| Fault::Invalid(format!("{error:#}")))
+    };
     if let Some(known) = known.filter(|known| origin(known) == origin(&peer)) {
-        let Peer {
-            ca,
-            certificate,
-            key,
-            renewed_from,
-            ..
-        } = known.clone();
+        let next_key = match derived(&|key| key == known.key)? {
+            Some(key) => known.next_key.clone().filter(|next| *next == key),
+            None => derived(&|_| true)?,
+        };
         return Ok(Peer {
-            ca,
-            certificate,
-            key,
-            renewed_from,
+            ca: known.ca.clone(),
+            certificate: known.certificate.clone(),
+            key: known.key.clone(),
+            next_key,
+            renewed_from: known.renewed_from.clone(),
             ..peer
         });
     }
-    match connection_key(ca, |key| check_pair(&peer.certificate, key).is_ok()) {
-        Ok(Some(key)) => Ok(Peer { key, ..peer }),
-        Ok(None) => Err(Fault::Invalid(
+    match derived(&|key| check_pair(&peer.certificate, key).is_ok())? {
+        Some(key) => Ok(Peer { key, ..peer }),
+        None => Err(Fault::Invalid(
             "certificate: it was made for another CA of this cluster; write the manifest anew with `clustermesh connect \
              --declare`"
                 .to_owned(),
         )),
-        Err(error) => Err(Fault::Invalid(format!("{error:#}"))),
     }
 }
 
@@ -485,7 +495,18 @@ mod tests {
             renewed_from: Some(origin(&good)),
             ..good.clone()
         };
-        assert!(with_credentials(declared.clone(), Some(&renewed), &north) == Ok(renewed));
+        assert!(with_credentials(declared.clone(), Some(&renewed), &east) == Ok(renewed.clone()));
+        let next_key = connection_key(&north, |_| true).unwrap();
+        let moving = Peer {
+            next_key,
+            ..renewed.clone()
+        };
+        assert!(with_credentials(declared.clone(), Some(&renewed), &north) == Ok(moving.clone()));
+        let moved = Peer {
+            key: moving.pending_key().unwrap().to_owned(),
+            ..moving
+        };
+        assert!(with_credentials(declared.clone(), Some(&moved), &north) == Ok(moved));
         let error = with_credentials(declared, None, &north)
             .err()
             .unwrap()

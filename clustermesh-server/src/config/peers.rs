@@ -33,6 +33,8 @@ pub struct PeerConfig {
     pub cert: Option<PathBuf>,
     /// Its key; default: `tls.key`.
     pub key: Option<PathBuf>,
+    /// The key that replaces `key`. Its certificate is written beside it, as `.crt`. Once `key` is the same, the peer revokes the earlier ones.
+    pub next_key: Option<PathBuf>,
     /// Name expected in the peer's certificate; default: the endpoint's host.
     pub server_name: Option<String>,
     /// `ca` has certified both clusters. This server then also shows `cert` to the peer when that one calls, and admits it by `ca`.

@@ -381,6 +381,7 @@ impl Side {
             ca: other.ca.certificate.clone(),
             certificate,
             key,
+            next_key: None,
             renewed_from: None,
             accepted_pod_cidrs: self.accepted_pod_cidrs(allow_overlap),
             declared: false,

@@ -25,6 +25,9 @@ pub struct Peer {
     pub certificate: String,
     /// Key of that certificate.
     pub key: String,
+    /// The key that follows from this cluster's present CA, once `key` has followed from an earlier one. It becomes `key` when the peer has certified it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_key: Option<String>,
     /// Set once the server has replaced `ca` or `certificate`: a digest of the first ones, which a ClusterConnection still has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewed_from: Option<String>,
@@ -49,6 +52,12 @@ pub struct Peer {
 }
 
 impl Peer {
+    /// The next key, while the peer has not certified it.
+    #[must_use]
+    pub fn pending_key(&self) -> Option<&str> {
+        self.next_key.as_deref().filter(|next| *next != self.key)
+    }
+
     /// Its meeting points with this cluster.
     #[must_use]
     pub fn meeting_points(&self) -> Via {

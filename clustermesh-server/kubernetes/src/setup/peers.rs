@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_kubernetes_admin::certificates::origin;
+use clustermesh_kubernetes_admin::certificates::{check_pair, origin};
 use clustermesh_kubernetes_admin::cluster::{
     self, LostSecret, PEER_NAMES, PEERS, Said as _, peer_names,
 };
@@ -53,6 +53,9 @@ fn write(
         replace(&file("ca"), peer.ca.as_bytes(), 0o600)?;
         replace(&file("crt"), peer.certificate.as_bytes(), 0o600)?;
         replace(&file("key"), peer.key.as_bytes(), 0o600)?;
+        if let Some(key) = peer.pending_key() {
+            replace(&file("next.key"), key.as_bytes(), 0o600)?;
+        }
     }
     let path = args.out.join("server.toml");
     if let Some(section) = super::settings(&path)?.remove(ADVERTISE) {
@@ -115,7 +118,10 @@ pub(super) fn add_peers(
             let ranges = ranges.iter().map(|cidr| cidr.to_string().into());
             ("accepted_pod_cidrs", Value::Array(ranges.collect()))
         });
-        let optional = [overlap, accepted, relay, shared, expected, via];
+        // The change of this path makes the server reconnect with the new key, before the peer revokes the old one.
+        let next_key = peer.pending_key().map_or("key", |_| "next.key");
+        let next_key = peer.next_key.as_ref().map(|_| ("next_key", file(next_key)));
+        let optional = [next_key, overlap, accepted, relay, shared, expected, via];
         let entry = entry.into_iter().chain(optional.into_iter().flatten());
         let entry = entry.map(|(key, value)| (key.to_owned(), value));
         let is_it = |held: &&mut Value| held.get("name").and_then(Value::as_str) == Some(name);
@@ -156,10 +162,18 @@ async fn save_renewed(
         let read = |suffix| std::fs::read_to_string(file(args, name, peer, suffix));
         // The server writes the CA first, so this order never pairs a new certificate with an old CA.
         let (certificate, ca) = (read("crt")?, read("ca")?);
+        // A new key is used only once the Secret has it, because its first use revokes the old one.
+        let next = peer.pending_key().and_then(|key| {
+            let certificate = read("next.crt").ok()?;
+            check_pair(&certificate, key).ok()?;
+            Some((certificate, key))
+        });
+        let (certificate, key) = next.unwrap_or((certificate, &peer.key));
         if ca != peer.ca || certificate != peer.certificate {
             let renewed = Peer {
                 ca,
                 certificate,
+                key: key.to_owned(),
                 renewed_from: Some(origin(peer)),
                 ..peer.clone()
             };

@@ -6,8 +6,12 @@ use std::sync::Arc;
 use clustermesh_ca::Bundle;
 use clustermesh_client::trust::{Follower, read};
 use clustermesh_client::{Client, ClientConfig};
+use clustermesh_process::LastFault;
+use clustermesh_process::files::{PRIVATE, install};
 use clustermesh_process::tick::tick;
+use clustermesh_process::tls::certified_key;
 use tokio::sync::watch;
+use tracing::warn;
 
 use super::timing::{IDLE_INTERVAL, slow_interval};
 use super::{Shared, client_config};
@@ -16,6 +20,7 @@ use crate::config::{Config, PeerConfig};
 /// Limits of what a peer may put into our files. On Kubernetes, all peers share one Secret.
 const FILES_BYTES_MAX: usize = 64 << 10;
 const CERTIFICATES_MAX: usize = 32;
+const CHAIN_BYTES_MAX: usize = 16 << 10;
 
 /// Whether the peer's files serve nothing else. Otherwise its bundle would decide who is a member here, or who is another peer.
 fn has_own_files(config: &Config, peer: &PeerConfig) -> bool {
@@ -63,6 +68,24 @@ fn accept(config: &Config, peer: &PeerConfig, bundle: &Bundle, chain: &str) -> R
     Ok(())
 }
 
+/// Takes one step of the move to the key in `path`, unless `asked` shows that the step is done.
+async fn change_key(client: &Client, path: &Path, asked: &mut String) -> anyhow::Result<()> {
+    let key = read(path)?;
+    if key == *asked {
+        return Ok(());
+    }
+    if let Some(chain) = client.change_key(&key).await? {
+        anyhow::ensure!(
+            chain.len() <= CHAIN_BYTES_MAX,
+            "its certificate exceeds {CHAIN_BYTES_MAX} bytes"
+        );
+        certified_key(&chain, &key)?;
+        install(&path.with_extension("crt"), chain.as_bytes(), PRIVATE)?;
+    }
+    *asked = key;
+    Ok(())
+}
+
 /// Runs until it is dropped.
 pub(super) async fn follow(
     shared: Arc<Shared>,
@@ -77,6 +100,8 @@ pub(super) async fn follow(
         return std::future::pending().await;
     }
     let (files, name) = (current.borrow().peer_tls_paths(&peer), peer.name.clone());
+    let (next_key, mut asked, mut fault) =
+        (peer.next_key.clone(), String::new(), LastFault::default());
     let moving = peer
         .search_nodes
         .then(|| client_config(&current.borrow(), &peer));
@@ -106,9 +131,19 @@ pub(super) async fn follow(
             })
             .ok()
         });
-        follower
-            .look(&moved.unwrap_or(client), version.as_deref())
-            .await;
+        let client = moved.unwrap_or(client);
+        follower.look(&client, version.as_deref()).await;
+        if let (Some(path), Some(_)) = (&next_key, version) {
+            match change_key(&client, path, &mut asked).await {
+                Ok(()) => _ = fault.clear(),
+                Err(error) if fault.raise(&error) => warn!(
+                    peer = name,
+                    error = fault.current(),
+                    "cannot move to the next key, so the peer still accepts the present one; trying again"
+                ),
+                Err(_) => {}
+            }
+        }
     }
 }
 

@@ -20,6 +20,7 @@ use tokio::process::Command;
 use super::chart_servers::{Machine, Objects};
 
 const OWN: &str = "/api/v1/namespaces/mesh";
+const CONNECTIONS: &str = "/apis/clustermesh.io/v1alpha1/namespaces/mesh/clusterconnections";
 
 /// A cluster with the chart's server and controller.
 struct Site<'a> {
@@ -34,10 +35,7 @@ impl<'a> Site<'a> {
         let address: SocketAddr = format!("172.30.{id}.1:8001").parse().unwrap();
         let objects = Arc::new(Objects::of(cluster.nodes()));
         let list = json!({"metadata": {}, "items": []});
-        objects.put(
-            "/apis/clustermesh.io/v1alpha1/namespaces/mesh/clusterconnections",
-            list,
-        );
+        objects.put(CONNECTIONS, list);
         serve(cluster.router_netns(), address, Arc::clone(&objects)).unwrap();
         let flags = format!("--cluster {name} --cluster-id {id} --pod-cidr 10.{id}.0.0/16");
         let machine = Machine::new(cluster.node(0), address, &flags);
@@ -196,8 +194,16 @@ async fn rotations_and_renewals_reach_the_secrets_and_outlast_the_pods() -> anyh
         )?;
         let peer = json!({
             "id": entry["clusterID"], "podCidrs": entry["podCIDRs"], "endpoints": entry["endpoints"],
-            "ca": ca.certificate, "certificate": issued.certificate, "key": issued.key
+            "ca": ca.certificate, "certificate": issued.certificate, "key": issued.key, "declared": name == "a"
         });
+        // A has a ClusterConnection, whose key does not follow from its present CA.
+        if name == "a" {
+            let mut spec = entry;
+            (spec["ca"], spec["certificate"]) = (peer["ca"].clone(), peer["certificate"].clone());
+            let object = json!({"metadata": {"name": "b"}, "spec": spec});
+            a.objects
+                .put(CONNECTIONS, json!({"metadata": {}, "items": [object]}));
+        }
         other
             .put_secret(
                 "clustermesh-peers",
@@ -229,9 +235,30 @@ async fn rotations_and_renewals_reach_the_secrets_and_outlast_the_pods() -> anyh
         .await
     };
 
+    // Returns the certificate with which A reads B, once B has revoked all others of A.
+    let until_only_key = async |revoked: usize| {
+        until("B revokes A's earlier key", || async {
+            let serials = Bundle::parse(&file(&b, "out/ca.crt")?)?.revoked();
+            let present = Certificate::from_pem(&file(&a, "out/peer-b.crt")?)?;
+            anyhow::ensure!(
+                serials.len() == revoked && !serials.contains(&present.serial),
+                "{serials:?}"
+            );
+            Ok(Some(present))
+        })
+        .await
+    };
+    let first = until_only_key(1).await?;
+
     // By the command, by an edit of the Secret, and by cert-manager.
     a.machine.cli(&["ca", "rotate", "--timeout=60s"]).await?;
     until_all_trust_only(&file(&a, "out/ca.crt")?).await?;
+    assert_ne!(until_only_key(2).await?.key_id, first.key_id);
+    assert!(
+        Bundle::parse(&file(&b, "out/ca.crt")?)?
+            .revoked()
+            .contains(&first.serial)
+    );
     for (secret, certificate, key) in [
         ("clustermesh-ca", "ca.crt", "ca.key"),
         ("clustermesh-next-ca", "tls.crt", "tls.key"),
