@@ -287,6 +287,7 @@ async fn lead(
         let namespace = args.namespace.clone();
         let _ = changes.try_send(Box::new(move |objects| objects.use_connectors(namespace)));
     }
+    crate::installation::follow(client, &args.namespace, &changes, &mut tasks).await;
     let settings = args.fabric.clone();
     let _ = changes.try_send(Box::new(move |objects| objects.set_fabric(settings)));
     let is_read = |kind: &ApiKind| args.tracing_policies || !custom::is_tracing_policy(kind);

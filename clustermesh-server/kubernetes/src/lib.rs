@@ -13,6 +13,7 @@ pub mod crds;
 pub mod events;
 mod fronts;
 pub mod gateway;
+mod installation;
 pub mod lease;
 pub mod multicluster;
 mod passwords;

@@ -92,7 +92,10 @@ pub fn start(client: &Client, args: &UpkeepArgs, fabric: &FabricArgs, drain: &Dr
     }
 }
 
-async fn until_done<T, F: Future<Output = Result<T>>>(failed: &str, work: impl Fn() -> F) -> T {
+pub(crate) async fn until_done<T, F: Future<Output = Result<T>>>(
+    failed: &str,
+    work: impl Fn() -> F,
+) -> T {
     let (mut backoff, mut last) = (BACKOFF, LastFault::default());
     loop {
         match work().await {

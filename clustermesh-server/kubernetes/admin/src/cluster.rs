@@ -493,18 +493,27 @@ pub async fn facts(client: &Client, namespace: &str) -> Result<Facts> {
     Ok(Facts {
         name,
         id: value("id")?.parse::<u32>().context("id")?,
-        pod_cidrs: std::iter::once(value("podCIDRs")?)
-            .chain(data.get("podNetworks"))
-            .flat_map(|list| list.split(','))
-            .map(|cidr| {
-                cidr.trim()
-                    .parse::<IpNetwork>()
-                    .with_context(|| format!("podCIDRs {cidr:?}"))
-            })
-            .collect::<Result<_>>()?,
+        pod_cidrs: pod_ranges(&data)?,
         nodes,
         endpoints,
     })
+}
+
+/// The pod CIDRs and pod networks in the chart's ConfigMap.
+///
+/// # Errors
+/// One is malformed, or there is none.
+pub fn pod_ranges(config: &BTreeMap<String, String>) -> Result<Vec<IpNetwork>> {
+    let cidrs = config
+        .get("podCIDRs")
+        .with_context(|| format!("ConfigMap {CONFIG} lacks podCIDRs"))?;
+    let lists = std::iter::once(cidrs).chain(config.get("podNetworks"));
+    let parse = |cidr: &str| {
+        cidr.trim()
+            .parse()
+            .with_context(|| format!("podCIDRs {cidr:?}"))
+    };
+    lists.flat_map(|list| list.split(',')).map(parse).collect()
 }
 
 /// Writes the entry of one cluster in the Secret of peers, or removes it.

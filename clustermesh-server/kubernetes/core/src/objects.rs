@@ -4,6 +4,7 @@ pub mod connectors;
 mod custom;
 mod exports;
 mod fabric;
+mod installation;
 mod kinds;
 mod lacks;
 mod load_balancers;
@@ -111,6 +112,7 @@ pub struct Objects {
     changed: BTreeSet<Key>,
     /// `None`: the nodes have agents.
     connectors: Option<connectors::Connectors>,
+    installation: Option<installation::Installation>,
     exports: exports::Exports,
     fabric: fabric::Fabric,
     /// Our objects in the store; `None`: not known.
@@ -185,6 +187,7 @@ impl Objects {
 
     /// Pods are compared only as far as `stored` has them.
     fn compare_with(&mut self, stored: BTreeMap<Key, Bytes>) {
+        self.review_installation(&stored);
         self.touch_imports();
         self.select_anew(&stored);
         self.changed.extend(stored.keys().cloned());
@@ -323,6 +326,7 @@ impl Objects {
             .sort_by_key(|(key, _)| !relabelled.contains(key));
         exports::order(&mut difference.apply);
         load_balancers::order(&mut difference.apply);
+        installation::order(&mut difference.apply);
         self.stored = Some(stored);
         difference
     }
@@ -355,6 +359,9 @@ impl Objects {
         if key.kind == KIND_SERVICE
             && let Some(manifest) = self.by_export(&name)
         {
+            return Some(manifest.map(|manifest| manifest.to_json()));
+        }
+        if let Some(manifest) = self.installation_policy(key) {
             return Some(manifest.map(|manifest| manifest.to_json()));
         }
         let manifest = match key.kind {

@@ -1,5 +1,6 @@
 //! Cluster A runs `ptp` on one node and `bridge` on the other. Clustermesh comes, serves its pods, and goes again.
 
+mod installation;
 mod late_policy;
 mod proxy;
 mod routed;
