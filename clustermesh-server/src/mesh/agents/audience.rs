@@ -29,9 +29,12 @@ const POLICIES: [ManifestKind; 3] = [
 pub(super) enum Audience {
     /// Also for a record that cannot be read: the agent judges it.
     Everyone,
-    /// All agents, but VMs only after a [redaction]. `has_paths`: it has checks with a path.
+    /// All agents, but VMs only after a [redaction].
     Redacted {
-        has_paths: bool,
+        /// The redaction depends on a VM's labels.
+        by_labels: bool,
+        /// As in [`Self::Namespace`].
+        namespace: Option<Box<str>>,
     },
     Node(Box<str>),
     /// All agents, unless this cluster publishes endpoint slices.
@@ -89,18 +92,29 @@ impl Audience {
         } else if key.starts_with(ManifestKind::ProxyRoute.prefix().as_bytes()) {
             Some(Self::Routes)
         } else if let Some(policy) = POLICIES.iter().find_map(|kind| below(key, kind.prefix())) {
-            let (namespace, _) = policy.split_once('/')?;
+            let mut namespace = policy.split_once('/').map(|(name, _)| name.into());
             if key.starts_with(ManifestKind::CiliumPolicy.prefix().as_bytes()) {
                 // The other end of such a rule must know that it needs mTLS.
                 let policy: CiliumPolicyManifest = serde_json::from_slice(value).ok()?;
-                if policy
-                    .rules()
-                    .any(|(_, rule)| rule.authenticated().is_some())
-                {
-                    return None;
-                }
+                namespace.take_if(|_| {
+                    policy
+                        .rules()
+                        .any(|(_, rule)| rule.authenticated().is_some())
+                });
             }
-            Some(Self::Namespace(namespace.into()))
+            match redaction::of_policy(value) {
+                Some(by_labels) => Some(Self::Redacted {
+                    by_labels,
+                    namespace,
+                }),
+                None => namespace.map(Self::Namespace),
+            }
+        } else if key.starts_with(ManifestKind::ClusterNetworkPolicy.prefix().as_bytes()) {
+            let by_labels = redaction::of_policy(value)?;
+            Some(Self::Redacted {
+                by_labels,
+                namespace: None,
+            })
         } else if key.starts_with(STORED_SERVICES_PREFIX.as_bytes()) {
             redaction::audience(value)
         } else if below(key, COPIED_ADDRESSES_PREFIX).is_some() {

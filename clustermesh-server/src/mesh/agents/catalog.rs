@@ -97,9 +97,15 @@ impl Catalog {
     }
 
     /// Whether the records of a VM depend on the labels of its workloads.
-    pub(super) fn has_check_paths(&self) -> bool {
-        self.pages
-            .contains_key(&Audience::Redacted { has_paths: true })
+    pub(super) fn depends_on_labels(&self) -> bool {
+        let first = Audience::Redacted {
+            by_labels: true,
+            namespace: None,
+        };
+        matches!(
+            self.pages.range(first..).next(),
+            Some((Audience::Redacted { .. }, _))
+        )
     }
 
     pub(super) fn select(&self, wants: impl Fn(&Audience) -> bool) -> Vec<Arc<Page>> {

@@ -27,7 +27,9 @@ pub(super) enum NeedsListing {
     SlicesEnded,
     #[error("other clusters have far more pods than remote_pods_max")]
     Outgrown,
-    #[error("the labels of this machine have changed, so it may have to run other checks")]
+    #[error(
+        "the labels of this machine have changed, so other checks and policies may apply to it"
+    )]
     Relabelled,
     #[error("this machine has a workload in a further namespace, and needs its policies")]
     NewNamespace,
@@ -83,7 +85,7 @@ pub(super) struct NodeView {
     /// `None` unless it is of a VM or connector.
     pub redaction: Option<Redaction>,
     /// As the newest records say.
-    has_check_paths: bool,
+    depends_on_labels: bool,
     /// All changes up to here are in a batch, or are none of this node's.
     pub revision: i64,
     /// The same for watermarks.
@@ -112,7 +114,7 @@ impl NodeView {
                 .collect(),
             remote_pods,
             redaction: None,
-            has_check_paths: false,
+            depends_on_labels: false,
             revision,
             sequence: 0,
         }
@@ -123,7 +125,7 @@ impl NodeView {
         if !self.grants.is_machine {
             return true;
         }
-        let mut redaction = Redaction::default();
+        let mut redaction = Redaction::new(self.grants.has_routes);
         let own = Audience::Node(self.node.clone().unwrap_or_default());
         let mut is_newer = false;
         for version in catalog.of(&own).flat_map(|page| &page.records) {
@@ -132,7 +134,7 @@ impl NodeView {
             redaction.follow(version.key(), Some(version.value_bytes()));
         }
         self.redaction = Some(redaction);
-        self.has_check_paths = catalog.has_check_paths();
+        self.depends_on_labels = catalog.depends_on_labels();
         !is_newer
     }
 
@@ -149,15 +151,27 @@ impl NodeView {
     pub(super) fn wants(&self, audience: &Audience) -> bool {
         match (audience, &self.remote_pods) {
             (Audience::RemotePod(identity), RemotePods::Of { held, .. }) => held.contains(identity),
-            (Audience::Everyone | Audience::Redacted { .. } | Audience::RemotePod(_), _) => true,
+            (
+                Audience::Everyone
+                | Audience::Redacted {
+                    namespace: None, ..
+                }
+                | Audience::RemotePod(_),
+                _,
+            ) => true,
             (Audience::Node(name), _) => self.node.as_ref().is_none_or(|own| own == name),
             (Audience::WithoutSlices(cluster), _) => !self.sliced.contains(cluster),
             (Audience::Secret(prefix), _) => self.grants.has_secret(prefix.as_bytes()),
             (Audience::Routes, _) => self.grants.has_routes,
             // The gateways that a VM serves may be in any namespace.
-            (Audience::Namespace(name), _) => {
-                self.grants.has_routes || self.redaction.as_ref().is_none_or(|of| of.is_in(name))
-            }
+            (
+                Audience::Namespace(name)
+                | Audience::Redacted {
+                    namespace: Some(name),
+                    ..
+                },
+                _,
+            ) => self.grants.has_routes || self.redaction.as_ref().is_none_or(|of| of.is_in(name)),
         }
     }
 
@@ -166,7 +180,7 @@ impl NodeView {
         if !self.remote_pods.fit(&records.catalog) {
             return Err(NeedsListing::Outgrown);
         }
-        self.has_check_paths = self.redaction.is_some() && records.catalog.has_check_paths();
+        self.depends_on_labels = self.redaction.is_some() && records.catalog.depends_on_labels();
         let Some(changes) = records.changes_after(self.revision) else {
             return Ok(None);
         };
@@ -214,7 +228,7 @@ impl NodeView {
                             return Err(NeedsListing::NewNamespace);
                         }
                         if redaction.follow(version.key(), Some(version.value_bytes()))
-                            && self.has_check_paths
+                            && self.depends_on_labels
                         {
                             return Err(NeedsListing::Relabelled);
                         }
