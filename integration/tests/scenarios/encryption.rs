@@ -8,6 +8,7 @@ mod epochs;
 mod kernel;
 mod kill_switch;
 mod large_mesh;
+mod last_node;
 mod meeting;
 mod nodes;
 mod pairs;

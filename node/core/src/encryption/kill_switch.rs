@@ -42,6 +42,8 @@ pub struct PodRanges {
     pub all: BTreeSet<IpNetwork>,
     /// Those in which this host and the unencrypted pods have no address.
     pub foreign: BTreeSet<IpNetwork>,
+    /// Those of the foreign ones that their cluster does not share with hosts, as it does a VPC. This host needs no UDP there either.
+    pub dedicated: BTreeSet<IpNetwork>,
 }
 
 impl PodRanges {
@@ -147,10 +149,20 @@ impl Rules {
             let tcp = Rule::new().ip_protocols([Tcp as u8]);
             tcp.in_set(Destination, *ip, ADDRESSES).accept()
         });
+        // A socket that loses its route into the mesh gets another source address, so conntrack sees a new flow.
+        let dedicated = PodRanges::to(&self.ranges.dedicated)
+            .into_iter()
+            .filter(|_| !chains.is_empty());
+        let datagrams = dedicated.map(|rule| {
+            rule.mark(MARK_MASK, &[0])
+                .ip_protocols([Udp as u8, Sctp as u8])
+                .goto("unrecorded")
+        });
         let chain = Chain::filter("leaving", Hook::Postrouting, priority::FILTER)
             .with([OWN_DEVICES, "lo"].map(|device| Rule::new().oif(device).accept()))
             .with(handshakes)
-            .with(leaks.into_iter().map(|leak| leak.counter().drop()));
+            .with(leaks.into_iter().map(|leak| leak.counter().drop()))
+            .with(datagrams);
         chains.push(chain);
         Table {
             id,

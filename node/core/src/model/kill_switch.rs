@@ -16,6 +16,15 @@ const fn must_encrypt(node: &NodeValue) -> bool {
     node.flags & (NODE_ENCRYPTED | NODE_WITHHELD) != 0
 }
 
+const fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => {
+            v4.is_private() || matches!(v4.octets(), [100, 64..128, ..] | [240..=255, ..])
+        }
+        IpAddr::V6(v6) => v6.is_unique_local(),
+    }
+}
+
 impl Model {
     /// Those of [`Self::remote_pod_cidrs`] whose node must not be sent plaintext.
     #[must_use]
@@ -33,7 +42,7 @@ impl Model {
     /// The ranges of the clusters whose nodes must not be sent plaintext. One node speaks for each cluster.
     #[must_use]
     pub fn encrypted_pod_ranges(&self) -> PodRanges {
-        let (mut all, mut clear) = (BTreeSet::new(), Vec::new());
+        let (mut all, mut clear, mut shared) = (BTreeSet::new(), Vec::new(), Vec::new());
         clear.extend(self.settings.underlay.iter().copied().map(IpNetwork::from));
         let own = self.nodes.get(OWN, &self.settings.node);
         clear.extend(own.into_iter().flat_map(|own| &own.record.pod_cidrs));
@@ -41,6 +50,17 @@ impl Model {
             let mut nodes = self.nodes.of(source).map(|(_, node)| node);
             let Some(node) = nodes.find(|of| of.index.is_some() && of.record.machine_key.is_none())
             else {
+                // Running flows outlast a peer's last node. No node's record confirms its ranges then, so public ones do not count.
+                if self
+                    .settings
+                    .encryption
+                    .covers(self.sources.name(source), source == OWN)
+                {
+                    let published = self.sources.pod_ranges(source).iter();
+                    all.extend(
+                        published.filter(|range| range.prefix() >= 8 && is_private(range.ip())),
+                    );
+                }
                 continue;
             };
             let (cidrs, networks) = (&node.record.pod_cidrs, &node.record.pod_networks);
@@ -54,14 +74,24 @@ impl Model {
                 range.prefix() >= 8 && cidrs.iter().any(|cidr| range.contains(cidr.ip()))
             });
             all.extend(published.chain(networks));
+            let underlay = node.record.underlay.iter().copied().map(IpNetwork::from);
+            shared.extend(underlay.chain(networks.iter().copied()));
         }
-        let is_foreign = |range: &IpNetwork| {
-            !clear
-                .iter()
-                .any(|of| of.contains(range.ip()) || range.contains(of.ip()))
+        let without = |ranges: &BTreeSet<IpNetwork>, others: &[IpNetwork]| {
+            let is_apart = |range: &IpNetwork| {
+                !others
+                    .iter()
+                    .any(|of| of.contains(range.ip()) || range.contains(of.ip()))
+            };
+            BTreeSet::from_iter(ranges.iter().copied().filter(is_apart))
         };
-        let foreign = all.iter().copied().filter(is_foreign).collect();
-        PodRanges { all, foreign }
+        let foreign = without(&all, &clear);
+        let dedicated = without(&foreign, &shared);
+        PodRanges {
+            all,
+            foreign,
+            dedicated,
+        }
     }
 
     /// The changes of [`Self::encrypted_pod_cidrs`], with true for those that have come; `None` if the caller must read all.
