@@ -10,6 +10,7 @@
 //! In [reduced mode](crate::kernel::reduced) the maps are tables of this process, and routes carry the packets. All tasks stay
 //! the same.
 
+pub mod boot;
 mod changes;
 mod features;
 mod handles;

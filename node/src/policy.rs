@@ -9,6 +9,7 @@ mod earlier;
 mod feature;
 mod fqdn;
 pub(crate) mod host;
+mod host_boot;
 mod moved_ports;
 mod mtls;
 mod quota;

@@ -30,7 +30,7 @@ fn guard_unit(program: &Path, config: &Path) -> String {
         "\
 # `clustermesh-vm leave` removes this file.
 [Unit]
-Description=Clustermesh kill switch, until the agent runs
+Description=Clustermesh kill switch and host policies, until the agent runs
 DefaultDependencies=no
 Wants=network-pre.target
 Before=network-pre.target clustermesh-vm.service

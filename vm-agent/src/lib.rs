@@ -28,7 +28,6 @@ use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::{command, servers};
 use clustermesh_node::egress::CONTROL_MARK;
-use clustermesh_node::kernel::host::arm_at_boot;
 use clustermesh_process::{dial, drain, logging, notify};
 use nix::sys::stat::{Mode, umask};
 
@@ -63,7 +62,7 @@ enum Command {
     IsMember,
     /// Print the hash of this machine's key, for `clustermesh vm approve NAME --machine-key` before it joins
     Key,
-    /// Drop clear text to the mesh until the agent runs; a unit does at each boot
+    /// Restore the kill switch and the host policies until the agent runs; a unit does at each boot
     #[command(hide = true)]
     Guard,
     /// Run the agent in the foreground; the service does
@@ -130,7 +129,7 @@ pub fn main() -> ExitCode {
         // The file may have keys that only an upgraded agent knows.
         let config = agent::load_config(&arguments.config);
         let state_dir = config.map_or_else(|_| settings::STATE_DIR.into(), |read| read.state_dir);
-        return arm_at_boot(&state_dir, true)
+        return agent::boot::guard(&state_dir, true)
             .map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS);
     }
     if let Command::Forwarder(arguments) = arguments.command {

@@ -9,6 +9,7 @@
 //! | 24 | [`TRANSLATED_MARK_BIT`] |
 //! | 25 | [`DNAT_ONLY_MARK_BIT`] |
 //! | 27 | [`PRIMARY_MARK_BIT`] |
+//! | 28, 29 | [`EXEMPT_FLOW_MARK_BIT`] and [`GUEST_FLOW_MARK_BIT`], only in conntrack |
 //!
 //! With [`DNS_UPSTREAM_MARK`], bits 16 to 31 hold an identity instead.
 //!
@@ -85,6 +86,11 @@ pub const DNAT_ONLY_MARK_BIT: u32 = 1 << 25;
 
 /// Bit in the mark of pods' packets to which netfilter will give the node's address. They skip [`ROUTE_TABLE_CLOUD`].
 pub const PRIMARY_MARK_BIT: u32 = 1 << 27;
+
+/// A connection of the host has passed its policies by a packet's mark, which the replies lack.
+pub const EXEMPT_FLOW_MARK_BIT: u32 = 1 << 28;
+/// A host policy has admitted a connection of a VM or another cluster through the mesh.
+pub const GUEST_FLOW_MARK_BIT: u32 = 1 << 29;
 
 /// The whole mark of a packet that is redirected into the proxy's namespace. It has the sender's identity, and leaves
 /// [`EGRESS_MARK_BIT`] clear, which a later stage reads.
@@ -201,6 +207,8 @@ const _: () = {
         TRANSLATED_MARK_BIT,
         DNAT_ONLY_MARK_BIT,
         PRIMARY_MARK_BIT,
+        EXEMPT_FLOW_MARK_BIT,
+        GUEST_FLOW_MARK_BIT,
     ]);
     assert_disjoint_ranges(
         &[

@@ -5,6 +5,7 @@ mod audit;
 pub mod defaults;
 mod dns;
 mod enforcement;
+mod feeds;
 mod fqdn;
 mod host_exemptions;
 mod http;

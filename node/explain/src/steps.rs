@@ -203,6 +203,10 @@ impl View<'_> {
             let mut own_ranges = own_record.iter().flat_map(|record| &record.pod_cidrs);
             let text = if own_ranges.any(|range| range.contains(to.address)) {
                 "no pod has the address, and this node refuses"
+            } else if self.model.is_unaccepted(to.address) {
+                let text = "by the host's own routes, unencrypted: the address is outside its cluster's accepted subnets, so policies take \
+                            it for `world`. Call the mesh address, or add the subnet to cluster.accepted_node_cidrs";
+                return step(Verdict::Allowed, text.to_owned()).by(Path::Host);
             } else if to.kind == Kind::Outside
                 && ["", self.world.cluster()].contains(&to.cluster.as_str())
             {

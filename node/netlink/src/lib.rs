@@ -48,7 +48,9 @@ pub use link::{
 };
 pub use namespace::{id as namespace_id, inside, open as open_namespace};
 pub use nftables::content::counted_packets;
-pub use nftables::{commit, commit_blocking, delete_table, has_nftables, has_table};
+pub use nftables::{
+    commit, commit_blocking, commit_encoded, delete_table, has_nftables, has_table,
+};
 pub use offloads::segment_tunnels_before;
 pub use packets::{Headers, Logged, PacketLog, PacketQueue, Queued};
 pub use rate::{Rate, limit_rate, limited_devices};

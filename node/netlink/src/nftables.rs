@@ -46,6 +46,15 @@ pub fn commit_blocking(batch: &Batch) -> Result<(), NetlinkError> {
     })
 }
 
+/// Like [`commit_blocking`], for the stored result of [`Batch::encode`].
+///
+/// # Errors
+/// The kernel refused it, and nothing has changed.
+pub fn commit_encoded(table: TableId, bytes: &[u8]) -> Result<(), NetlinkError> {
+    let sent = open().and_then(|socket| send_encoded(&socket, bytes, &Batch::new(table)));
+    sent.map_err(|error| NetlinkError::other(format!("write nftables table {table}"), error))
+}
+
 /// Like [`commit`]. The socket of an [owned](TableId::owned) table stays in `owner`. An error closes it, which deletes the table.
 pub async fn commit_by(owner: &mut Option<Arc<Socket>>, batch: Batch) -> Result<(), NetlinkError> {
     if batch.is_empty() {
@@ -130,13 +139,17 @@ pub fn open() -> io::Result<Socket> {
 }
 
 fn send(socket: &Socket, batch: &Batch) -> io::Result<()> {
+    send_encoded(socket, &batch.encode(), batch)
+}
+
+/// `batch` names the object that the kernel refuses.
+fn send_encoded(socket: &Socket, bytes: &[u8], batch: &Batch) -> io::Result<()> {
     // A batch must be one datagram. In a user namespace only the second call works, up to `net.core.wmem_max`.
-    let bytes = batch.encode();
     let buffer_bytes = bytes.len() + SEND_BUFFER_SPARE_BYTES;
     setsockopt(socket, sockopt::SndBufForce, &buffer_bytes)
         .or_else(|_| setsockopt(socket, sockopt::SndBuf, &buffer_bytes))?;
     socket
-        .send(&bytes, 0)
+        .send(bytes, 0)
         .map_err(|error| explain(error, Some(&format!("{} bytes", bytes.len()))))?;
     // The kernel has handled the whole batch when `send` returns. It reports a failed commit first, then each refused
     // message, and last the acknowledgement. So the first answer decides.

@@ -9,6 +9,7 @@
 mod attributes;
 mod batch;
 mod expression;
+mod replies;
 mod rule;
 mod set;
 mod table;

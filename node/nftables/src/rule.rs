@@ -608,7 +608,7 @@ fn ifname(name: &str) -> Vec<u8> {
     bytes
 }
 
-fn address(end: End, ip: Ip, register: u32) -> Expression {
+pub(crate) fn address(end: End, ip: Ip, register: u32) -> Expression {
     let offset = match (ip, end) {
         (Ip::V4, End::Source) => 12,
         (Ip::V4, End::Destination) => 16,
@@ -618,7 +618,7 @@ fn address(end: End, ip: Ip, register: u32) -> Expression {
     op::payload(Header::Network, offset, ip.address_bytes(), register)
 }
 
-fn port(end: End, register: u32) -> Expression {
+pub(crate) fn port(end: End, register: u32) -> Expression {
     let offset = match end {
         End::Source => 0,
         End::Destination => 2,

@@ -67,6 +67,8 @@ enum OfAgent {
 Example, before this machine is switched off:
   clustermesh-node egress-drain --wait-seconds 600")]
     EgressDrain(command::DrainArgs),
+    /// Restore the kill switch and the host policies of the last run. clustermesh-node-guard.service does so at each boot.
+    Guard,
     /// Detach the eBPF programs and remove their maps; pods lose the network.
     Uninstall,
     /// Uninstall, and remove pods' interfaces and all state of this node.
@@ -152,6 +154,7 @@ fn start(config: Config, command: OfAgent) -> anyhow::Result<()> {
             OfAgent::Status { output } => command::status(&config, output).await,
             OfAgent::Flows => command::flows(&config).await,
             OfAgent::EgressDrain(args) => command::egress_drain(&config, args).await,
+            OfAgent::Guard => agent::boot::guard(&config.state_dir, false),
             OfAgent::Uninstall => uninstall::uninstall(&config, agent::FEATURES).await,
             OfAgent::Cleanup => uninstall::cleanup(&config, agent::FEATURES).await,
         }

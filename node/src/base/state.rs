@@ -38,13 +38,19 @@ const DAMAGED_FILE: &str = "damaged";
 pub const SHARED_NETWORKS_FILE: &str = "shared-networks.json";
 /// The servers' addresses, as this member has learnt them.
 pub const MEMBERSHIP_FILE: &str = "membership.json";
-/// The destinations that a VM guards from its next boot on.
+/// The nftables batch that restores this node's host policies at a boot. Empty if it has none.
+pub(crate) const HOST_RULES_FILE: &str = "host-rules.nft";
+/// The same for a VM's policies beside the mesh.
+pub(crate) const MACHINE_RULES_FILE: &str = "machine-rules.nft";
+/// The destinations that a node or VM guards from its next boot on.
 pub(crate) const KILL_SWITCH_FILE: &str = "kill-switch.json";
 /// The first agent creates it, and nothing writes to it.
 pub(crate) const LOCK_FILE: &str = "lock";
 /// The files that belong to no feature.
-pub const FILES: [&str; 10] = [
+pub const FILES: [&str; 12] = [
     clustermesh_process::generation::FENCES_FILE,
+    HOST_RULES_FILE,
+    MACHINE_RULES_FILE,
     KILL_SWITCH_FILE,
     MEMBERSHIP_FILE,
     DAMAGED_FILE,
@@ -369,10 +375,13 @@ impl StateFiles {
 
     /// Stores the encoded ledger without waiting for the disk.
     pub(crate) fn store_ledger(&self, bytes: Vec<u8>) {
-        self.writer.write_behind(
-            self.dir.join(LEDGER_FILE),
-            Box::new(move || Ok(bytes.clone())),
-        );
+        self.store_bytes(LEDGER_FILE, bytes);
+    }
+
+    /// Replaces a file by these bytes without waiting for the disk.
+    pub(crate) fn store_bytes(&self, name: &str, bytes: Vec<u8>) {
+        self.writer
+            .write_behind(self.dir.join(name), Box::new(move || Ok(bytes.clone())));
     }
 
     /// Replaces a file durably.

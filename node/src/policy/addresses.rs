@@ -4,7 +4,7 @@
 //! addresses itself. Its table stays while no agent runs.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ use clustermesh_rpc::v1::Hello;
 use ipnetwork::IpNetwork;
 use tracing::info;
 
-use super::PolicyFeature;
+use super::{PolicyFeature, host, host_boot};
+use crate::base::state::MACHINE_RULES_FILE;
 use crate::base::ticks;
 use crate::contract::feature::Ports;
 use crate::contract::inputs::{Input, Topic};
@@ -63,6 +64,8 @@ pub async fn filter(policy: Arc<PolicyFeature>, mut input: Input, ports: Ports, 
     let mut checks = ticks::after_changes(keeper.next_check());
     let mut policies = policy.node.inputs.subscribe(&[Topic::Policies]);
     let (mut latest, mut compiled_for) = (None, None);
+    let mut maps = policy.node.inputs.subscribe(&[Topic::Maps]);
+    let (mut backends, mut stored) = (BTreeSet::new(), host_boot::Stored::new(MACHINE_RULES_FILE));
     let mut has_told = false;
     loop {
         tokio::select! {
@@ -73,9 +76,17 @@ pub async fn filter(policy: Arc<PolicyFeature>, mut input: Input, ports: Ports, 
         let pass = input.begin();
         let pods = policy.node.pods.borrow().clone();
         let identity = pods.iter().find(|of| is_machine(of)).map(|of| of.identity);
-        if policies.has_changed().unwrap_or(false) || latest.is_none() || compiled_for != identity {
-            policies.mark_unchanged();
-            latest = identity.and_then(|identity| policy.machine_table(identity, &ports));
+        let mut is_due =
+            policies.has_changed().unwrap_or(false) || latest.is_none() || compiled_for != identity;
+        policies.mark_unchanged();
+        if is_due || maps.has_changed().unwrap_or(false) {
+            maps.mark_unchanged();
+            let now = identity.map_or_default(|identity| policy.external_backends(identity));
+            is_due |= std::mem::replace(&mut backends, now) != backends;
+        }
+        if is_due {
+            latest =
+                identity.and_then(|identity| policy.machine_table(identity, &ports, &backends));
             compiled_for = identity;
         }
         if !has_told && matches!(latest, Some(Some(_))) {
@@ -86,6 +97,9 @@ pub async fn filter(policy: Arc<PolicyFeature>, mut input: Input, ports: Ports, 
         }
         let wanted = latest.as_ref().map(|table| table.as_ref().into());
         let outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;
+        if let (true, Some(table)) = (is_due, &latest) {
+            stored.follow(&policy.node.files, (table.as_ref(), false), Table::clone);
+        }
         keeper.note(&outcome);
         let failure = "cannot write the rules of network policies for this machine's other addresses; those of before stay";
         policy.findings.note(&KERNEL_WRITE_FAILS, &outcome, failure);
@@ -167,7 +181,12 @@ impl PolicyFeature {
 
     /// Returns `None` until the policies of the identity are known. The present rules then stay.
     #[expect(clippy::option_option, reason = "unknown, or no table, or a table")]
-    fn machine_table(&self, identity: u32, ports: &Ports) -> Option<Option<Table>> {
+    fn machine_table(
+        &self,
+        identity: u32,
+        ports: &Ports,
+        external_backends: &BTreeSet<SocketAddr>,
+    ) -> Option<Option<Table>> {
         let model = self.node.reconciler.snapshot();
         let model = model.as_ref().filter(|model| model.is_listed())?;
         let inner = self.lock();
@@ -187,6 +206,15 @@ impl PolicyFeature {
             pods: &pods,
             udp_ports: &ports.udp,
             tcp_ports: &tcp_ports,
+            server_ports: &host::server_ports(&self.node.config),
+            external_backends,
         }))
+    }
+
+    /// Empty unless policies restrict this identity.
+    fn external_backends(&self, identity: u32) -> BTreeSet<SocketAddr> {
+        let is_restricted = self.lock().tables.restricts(identity);
+        let model = self.node.reconciler.snapshot().filter(|_| is_restricted);
+        model.map_or_default(|model| model.external_backends())
     }
 }

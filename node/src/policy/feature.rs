@@ -158,7 +158,9 @@ impl Feature for PolicyFeature {
         ];
         let policy = Arc::clone(&self);
         if node.config.machine.is_some() {
-            let input = node.inputs.track("machine-policy", &[Topic::Policies]);
+            let input = node
+                .inputs
+                .track("machine-policy", &[Topic::Policies, Topic::Maps]);
             let task = addresses::filter(policy, input, ports.clone(), drain.clone());
             drain.spawn("machine-policy", task);
         } else {

@@ -3,6 +3,7 @@
 //! The same table closes the node to VMs and other clusters.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
@@ -16,7 +17,9 @@ use clustermesh_process::Drain;
 use clustermesh_process::step::{Purpose, Step};
 use ipnetwork::IpNetwork;
 
-use crate::base::config::PolicyMode;
+use super::host_boot;
+use crate::base::config::{Config, PolicyMode};
+use crate::base::state::{HOST_RULES_FILE, MACHINE_RULES_FILE};
 use crate::base::ticks;
 use crate::contract::feature::Ports;
 use crate::contract::findings::Findings;
@@ -61,6 +64,8 @@ struct Compiled {
     table: Option<Table>,
     /// The records and the own pod CIDRs from which its sets are made.
     basis: Option<(Snapshot, Vec<IpNetwork>)>,
+    /// A policy selects this node. Otherwise the rules only guard the mesh's devices, which a boot removes too.
+    is_selected: bool,
     /// Rules name pods, whose addresses may change without a policy.
     names_pods: bool,
     /// Those of other clusters among them, with the snapshot of this compilation.
@@ -92,7 +97,7 @@ struct Written {
 }
 
 impl Written {
-    /// While the rules stay, it writes only the elements that have changed.
+    /// While the rules stay, it writes only the elements that have changed. Returns whether it has written something.
     async fn keep(
         &mut self,
         keeper: &mut Keeper,
@@ -113,6 +118,9 @@ impl Written {
             let changes = sets.follow(now.policies(), pods, mesh, health)?;
             Some((sets, changes))
         });
+        let has_new_sets = followed
+            .as_ref()
+            .is_some_and(|(_, changes)| changes.iter().any(|sets| !sets.is_empty()));
         let is_amended = match &followed {
             Some((_, [gone, come])) if before.rules.as_ref() == Some(rules) => {
                 keeper.amend(gone, come).await
@@ -143,8 +151,18 @@ impl Written {
         };
         self.rules = outcome.is_ok().then(|| rules.clone());
         self.sets = Some((sets, now.clone()));
-        outcome
+        outcome.map(|has_written| has_written || has_new_sets)
     }
+}
+
+/// Enforces the host policies of the last run, and a VM's policies beside the mesh, until the agent has complete records again.
+///
+/// # Errors
+/// The file cannot be read, or the kernel refuses it.
+pub fn restore_at_boot(state_dir: &Path) -> anyhow::Result<()> {
+    let of_machine =
+        host_boot::restore(&state_dir.join(MACHINE_RULES_FILE), super::addresses::TABLE);
+    host_boot::restore(&state_dir.join(HOST_RULES_FILE), TABLE).and(of_machine)
 }
 
 /// Reconciles the table until the drain.
@@ -178,6 +196,11 @@ pub async fn run(
         Purpose::KernelFeature,
         "host policies have no flows and no audit mode",
     );
+    let mut stored = host_boot::Stored::new(HOST_RULES_FILE);
+    if is_own && node.config.policy_mode != PolicyMode::Audit {
+        let restored = restore_at_boot(&node.config.state_dir);
+        findings.note(&KERNEL_WRITE_FAILS, &restored, failure);
+    }
     policies.mark_changed();
     loop {
         tokio::select! {
@@ -221,6 +244,16 @@ pub async fn run(
             }
         } else if is_due {
             logging.clear();
+        }
+        if is_own && let (Some(latest), Ok(has_written)) = (&latest, &outcome) {
+            let rules = written.rules.as_ref().filter(|_| latest.is_selected);
+            stored.follow(&node.files, (rules, *has_written), |rules| Table {
+                sets: written
+                    .sets
+                    .as_ref()
+                    .map_or_default(|(sets, _)| sets.sets()),
+                ..rules.clone()
+            });
         }
         keeper.note(&outcome);
         findings.note(&KERNEL_WRITE_FAILS, &outcome, failure);
@@ -350,11 +383,7 @@ fn compile_policies(
         .into_iter()
         .flatten()
         .collect();
-    let mut server_ports = config.encryption.control_ports.clone();
-    let endpoints = config.server.endpoints.iter();
-    server_ports.extend(endpoints.filter_map(|url| port_of(url)));
-    server_ports.sort_unstable();
-    server_ports.dedup();
+    let server_ports = server_ports(config);
     let own_traffic =
         is_own.then(|| model.own_traffic(POD_DEVICES, crate::lb::has_health_port(&node.config)));
     let mut passing = own_traffic.clone().unwrap_or_default();
@@ -391,11 +420,27 @@ fn compile_policies(
     Some(Compiled {
         table,
         basis: Some((model.clone(), pods)),
+        is_selected,
         names_pods,
         remote: is_own.then(|| (model.numbering().remote(identities), model.clone())),
         own_traffic,
         left_out,
     })
+}
+
+/// The TCP ports at which this host may reach its servers.
+pub(super) fn server_ports(config: &Config) -> Vec<u16> {
+    let mut ports = config.encryption.control_ports.clone();
+    ports.extend(
+        config
+            .server
+            .endpoints
+            .iter()
+            .filter_map(|url| port_of(url)),
+    );
+    ports.sort_unstable();
+    ports.dedup();
+    ports
 }
 
 /// The port of `https://HOST:PORT`.
@@ -466,14 +511,15 @@ mod tests {
         Keeper::new(TABLE).keep(wanted).await.unwrap();
     }
 
-    /// That table as `nft` lists it, without indentation.
+    /// That table as `nft` lists it, without indentation and without the chains for replies.
     fn listed(rule: &str) -> String {
         let mut text = String::new();
         in_own_namespace(async {
             write(rules(rule)).await;
             text = ruleset().replace('\t', "");
         });
-        text
+        let parts = text.trim_end_matches("}\n").split("\nchain ");
+        Vec::from_iter(parts.filter(|part| !part.contains("_replies"))).join("\nchain ")
     }
 
     #[test]
@@ -552,7 +598,7 @@ mod tests {
         }
         assert!(!always.contains("drop"), "{text}");
         let api_server = "ct original ip daddr 192.0.2.6 accept\n";
-        let rest = "ip daddr 10.1.1.5 accept\ncounter drop\n}\n}\n";
+        let rest = "ip daddr 10.1.1.5 accept\ncounter drop\n}\n";
         assert_eq!(judged, [api_server, rest].concat(), "{text}");
         assert_eq!(port_of("https://192.0.2.1:12379/"), Some(12_379));
     }

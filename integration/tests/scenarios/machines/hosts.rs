@@ -179,6 +179,30 @@ async fn the_policy_opens_one_service(
     Ok(())
 }
 
+/// A host policy that denies the hosts' addresses also closes their Service at `to`.
+async fn a_nodes_denial_holds_for_the_service(
+    b: &Cluster,
+    to: &str,
+    hosts: &[String],
+) -> Result<()> {
+    let ranges = Vec::from_iter(hosts.iter().map(|host| format!("{host}/32")));
+    let policy = json!({
+        "apiVersion": "cilium.io/v2", "kind": "CiliumClusterwideNetworkPolicy", "metadata": {"name": "no-hosts"},
+        "spec": {"nodeSelector": {}, "enableDefaultDeny": {"egress": false}, "egressDeny": [{"toCIDR": ranges}]},
+    });
+    b.apply(&policy.to_string()).await?;
+    b.wait_converged().await?;
+    let tried = report(
+        b.node(0).traffic_command(),
+        &format!("reach --timeout-ms=1000 --tcp {to}"),
+    )
+    .await?;
+    ensure!(tried["tcp"] == json!([]), "{tried}");
+    b.run_cli(&["delete", "ciliumclusterwidenetworkpolicy", "no-hosts"])
+        .await?;
+    b.wait_converged().await
+}
+
 async fn exports(lab: &mut Lab, has_vm: bool) -> Result<()> {
     lab.start().await?;
     let is_routed = lab.config().routing_mode == RoutingMode::Direct;
@@ -264,6 +288,8 @@ async fn exports(lab: &mut Lab, has_vm: bool) -> Result<()> {
     until_served(far, &there, hosts, nodes).await?;
     let machine = Machine::boot(b.node(2), "vm").await?;
     if has_vm {
+        until_served(|| b.node(0).traffic_command(), &there, hosts, nodes).await?;
+        a_nodes_denial_holds_for_the_service(b, &there, hosts).await?;
         machine.paste(&line(b, &[]).await).await?;
         until_served(|| machine.traffic_command(), &there, hosts, nodes).await?;
     }

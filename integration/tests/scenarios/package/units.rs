@@ -116,6 +116,7 @@ fn systemd_understands_the_units() {
     for name in [
         "clustermesh-bgp.service",
         "clustermesh-node.service",
+        "clustermesh-node-guard.service",
         "clustermesh-proxy.service",
         "clustermesh-resolver.service",
         "clustermesh-runtime.service",

@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use clustermesh_integration::lab::host::{command_in, run_unchecked};
+use clustermesh_integration::lab::host::{command_in, run, run_unchecked};
 use clustermesh_integration::lab::proxy::curl;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::mtls::add_pod;
 use clustermesh_integration::scenario::until;
+use nix::sys::signal::Signal;
 
 const MANIFESTS: &str = "
 {apiVersion: v1, kind: Service, metadata: {namespace: shop, name: api}, spec: {selector: {app: api}, ports: [{port: 8000}]}}
@@ -74,6 +75,28 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
     ensure!(
         !writes(cluster.router_netns(), &flows).await?,
         "the port of flows is open to the world"
+    );
+    the_rules_return_at_a_boot_without_an_agent(lab).await
+}
+
+async fn the_rules_return_at_a_boot_without_an_agent(lab: &mut Lab) -> Result<()> {
+    lab.cluster_mut(0)
+        .node_mut(1)
+        .stop_agent(Signal::SIGTERM)
+        .await?;
+    let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(1));
+    let [denied, server] =
+        [9, 2379].map(|port| format!("udp/{}/{port}", cluster.replica(0).address()));
+    run(node.command(Path::new("nft")).args(["flush", "ruleset"])).await?;
+    ensure!(writes(node.netns(), &denied).await?, "the control fails");
+    node.run_program(&["guard"]).await?;
+    ensure!(
+        !writes(node.netns(), &denied).await?,
+        "the policy is missing"
+    );
+    ensure!(
+        writes(node.netns(), &server).await?,
+        "the servers are cut off"
     );
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! This node's part in exporting hosts without an agent.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 
@@ -10,9 +10,28 @@ use super::sources::OWN;
 use crate::exported_hosts::senders::{self, Peer};
 use crate::exported_hosts::{Exports, Nodes, protocol_number};
 use crate::health::reachability::DeadNodes;
+use crate::kernel::tables::ip;
 use crate::policy::HostGuards;
 
 impl Model {
+    /// The backends of Services that are neither pods nor nodes, such as exported hosts. Reads all backends.
+    #[must_use]
+    pub fn external_backends(&self) -> BTreeSet<SocketAddr> {
+        let backends = self.wanted.lists.values().flat_map(|list| list.iter());
+        let mut found = BTreeSet::from_iter(backends.filter_map(|backend| {
+            let address = ip(&backend.address);
+            let port = u16::from_be_bytes(backend.port_be);
+            (!self.addresses.is_claimed(address)).then(|| SocketAddr::new(address, port))
+        }));
+        // In a large mesh, the pods of peers have no record here.
+        if !found.is_empty() {
+            for network in self.mesh_networks() {
+                found.retain(|backend| !network.contains(backend.ip()));
+            }
+        }
+        found
+    }
+
     /// `routers` are this node's. Without `is_enforced`, policies are only audited. Reads all nodes, unless no host is exported.
     #[must_use]
     pub fn exports(&self, routers: &[IpAddr], dead: &DeadNodes, is_enforced: bool) -> Exports {

@@ -144,25 +144,21 @@ impl PolicyRecords {
         found.map(|(name, _)| PolicyRef::of_cilium(name)).collect()
     }
 
-    /// The policies with a denial that `policy_default_local_cluster` confined to this cluster in 0.3.0.
+    /// The policies with a denial that spared the pods of peers in 0.3.0: by the entity `cluster`, or by `policy_default_local_cluster`.
     #[must_use]
     pub fn with_confined_denials(&self) -> Vec<PolicyRef> {
-        if self.local_cluster.is_none() {
-            return Vec::new();
-        }
-        let is_confined = |selector: &LabelSelector| !selector.has_key(CLUSTER_LABEL);
+        let was_local = self.local_cluster.is_some();
+        let is_confined = |selector: &LabelSelector| was_local && !selector.has_key(CLUSTER_LABEL);
         let of_cilium = self.cilium.iter().filter(|(_, rules)| {
-            let sides = rules
-                .iter()
-                .flat_map(CiliumRule::sides)
-                .filter(|side| side.is_deny);
-            let mut selectors = sides
-                .flat_map(|side| [side.endpoints, side.nodes])
-                .flatten()
-                .flatten();
-            selectors.any(is_confined)
+            let sides = rules.iter().flat_map(CiliumRule::sides);
+            sides.filter(|side| side.is_deny).any(|side| {
+                let has = |entity| side.entities.is_some_and(|all| all.contains(&entity));
+                let mut selectors = [side.endpoints, side.nodes].into_iter().flatten().flatten();
+                (has(CiliumEntity::Cluster) && !has(CiliumEntity::ClusterMesh))
+                    || selectors.any(is_confined)
+            })
         });
-        let in_tiers = self.tiers.iter().filter(|(_, spec)| {
+        let in_tiers = self.tiers.iter().filter(|_| was_local).filter(|(_, spec)| {
             let rules = DIRECTIONS
                 .into_iter()
                 .flat_map(|direction| spec.rules(direction));

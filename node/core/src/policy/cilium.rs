@@ -85,8 +85,8 @@ impl Peers<'_> {
     /// How pods with these labels are meant.
     fn have(&self, subject: &Subject) -> Meant {
         let is_of_cluster = self.cluster.is_some() && subject.cluster() == self.cluster;
-        if (is_of_cluster && self.has(CiliumEntity::Cluster)) || self.has(CiliumEntity::ClusterMesh)
-        {
+        let is_covered = is_of_cluster || self.side.is_deny;
+        if (is_covered && self.has(CiliumEntity::Cluster)) || self.has(CiliumEntity::ClusterMesh) {
             return Meant::ByCluster;
         }
         let meant = |selector: &LabelSelector| {

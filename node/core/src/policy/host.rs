@@ -3,6 +3,7 @@
 
 mod guests;
 mod masqueraded;
+mod peer_hosts;
 mod sets;
 mod snat_clients;
 
@@ -14,7 +15,9 @@ use clustermesh_api::manifest::{
     CiliumEntity, CiliumRule, CiliumSide, LabelSelector, PolicyPort, PolicyProtocol, PolicyType,
     PortNumberOrName,
 };
-use clustermesh_ebpf_abi::{DNAT_ONLY_MARK_BIT, DNS_UPSTREAM_MARK, MARK_MASK};
+use clustermesh_ebpf_abi::{
+    DNAT_ONLY_MARK_BIT, DNS_UPSTREAM_MARK, EXEMPT_FLOW_MARK_BIT, GUEST_FLOW_MARK_BIT, MARK_MASK,
+};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
 use clustermesh_nftables::{
@@ -193,6 +196,29 @@ impl PolicyRecords {
     /// Returns the table for a node, without its [`HostSets`]; `None` if no policy is for it, and it is not guarded.
     #[must_use]
     pub fn host_rules(&self, host: &Host<'_>) -> Option<Table> {
+        let mut chains = self.chains_for_requests(host);
+        if host.mode != HostMode::Audit {
+            // The flows would show a logged reply as a request of the other side.
+            let silent = self.chains_for_requests(&Host {
+                mode: HostMode::Drop,
+                ..*host
+            });
+            chains.extend(Chain::for_replies(&silent, |chain| match chain {
+                guests::CHAIN => Rule::new().ct_mark(GUEST_FLOW_MARK_BIT, GUEST_FLOW_MARK_BIT),
+                _ => Rule::new().ct_mark(EXEMPT_FLOW_MARK_BIT, 0),
+            }));
+        }
+        (!chains.is_empty()).then(|| Table {
+            id: host.table,
+            sets: Vec::new(),
+            chains: chains
+                .into_iter()
+                .chain(host.mode.log_chain(host.table))
+                .collect(),
+        })
+    }
+
+    fn chains_for_requests(&self, host: &Host<'_>) -> Vec<Chain> {
         let rules = self.rules_for_node(host.cluster, host.node);
         let mut chains = self.chains_for_guests(host, &rules);
         let is_firewall = host.is_firewall && rules.iter().any(|rule| restricts(rule));
@@ -226,8 +252,12 @@ impl PolicyRecords {
                 if !denials.is_empty() {
                     chain = chain.with(answers().map(Rule::accept)).with(denials);
                 }
+            } else if let denials = self.denials_of_peer_hosts(host, &rules)
+                && !denials.is_empty()
+            {
+                chain = chain.with(answers().map(Rule::accept)).with(denials);
             }
-            chain = chain.with(always.into_iter().map(Rule::accept));
+            chain = chain.with(always.into_iter().map(accept));
             chain = chain.with(without_translated(host, direction));
             if direction == PolicyType::Ingress
                 && let Some((jumps, target)) = self.chain_for_peers(host, &rules)
@@ -236,23 +266,9 @@ impl PolicyRecords {
                 chains.push(target);
             }
             let others = |side: &CiliumSide<'_>| self.others(host, side);
-            chains.push(chain.with(verdicts(
-                &rules,
-                direction,
-                others,
-                own,
-                Rule::accept,
-                host.mode,
-            )));
+            chains.push(chain.with(verdicts(&rules, direction, others, own, accept, host.mode)));
         }
-        (!chains.is_empty()).then(|| Table {
-            id: host.table,
-            sets: Vec::new(),
-            chains: chains
-                .into_iter()
-                .chain(host.mode.log_chain(host.table))
-                .collect(),
-        })
+        chains
     }
 
     /// Rules of all policies for a node itself.
@@ -383,6 +399,7 @@ impl PolicyRecords {
                 match entity {
                     CiliumEntity::World => others.push(external(Rule::new(), ip)),
                     CiliumEntity::RemoteNode => others.push(nodes_but(&no_nodes)),
+                    CiliumEntity::Cluster if side.is_deny => others.extend(MESH.map(among)),
                     CiliumEntity::Cluster => {
                         let nodes = match self.confinement(side.is_deny) {
                             Some(_) => nodes_but(&foreign).not_in_set(end, ip, PEERS),
@@ -437,7 +454,11 @@ impl PolicyRecords {
         let mut all = vec![
             local().not_ct_status(ct::DNAT),
             local().ct_state(ct::INVALID | ct::UNTRACKED),
-            local().ip_protocols([Tcp as u8]),
+            // Its replies come by another device.
+            local()
+                .ct_status(ct::DNAT)
+                .ip_protocols([Tcp as u8])
+                .set_ct_mark(EXEMPT_FLOW_MARK_BIT, EXEMPT_FLOW_MARK_BIT),
             local().address(Destination, IpAddr::V4(Ipv4Addr::LOCALHOST)),
             local().address(Destination, IpAddr::V6(Ipv6Addr::LOCALHOST)),
         ];
@@ -473,6 +494,16 @@ impl PolicyRecords {
             all.push(rule().original_destination(server));
         }
         all
+    }
+}
+
+/// Accepts a request, so that its replies pass too.
+fn accept(request: Rule) -> Rule {
+    match request.reads_mark() {
+        true => request
+            .set_ct_mark(EXEMPT_FLOW_MARK_BIT, EXEMPT_FLOW_MARK_BIT)
+            .accept(),
+        false => request.accept(),
     }
 }
 
@@ -528,8 +559,7 @@ fn verdicts(
         .collect()
 }
 
-/// Answers, and errors about known connections. The side that began a connection is judged with every packet, so that a changed
-/// policy counts for open connections, too. Those that a helper expects, such as FTP's, belong to an allowed one.
+/// Answers, which have chains of their own, and errors about known connections. Those that a helper expects, such as FTP's, belong to an allowed one.
 pub(super) fn answers() -> [Rule; 3] {
     [
         Rule::new().ct_state(ct::RELATED),

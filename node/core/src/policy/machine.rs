@@ -1,4 +1,4 @@
-//! A VM's ingress policies for traffic that reaches it beside the mesh, as an nftables table.
+//! A VM's policies for traffic beside the mesh, as an nftables table.
 //!
 //! The mesh carries packets of pods only to the addresses in the VM's record. To any other address of the VM they come by the
 //! network, masqueraded as their node. Nothing tells which pod has sent them, so they get only what the policies allow everybody.
@@ -11,10 +11,12 @@
 //! The rules run after routing, because some kernels lack `fib`, which could tell the VM's addresses before. Connections with DNAT
 //! have chains of their own, which judge the original destination. So the published ports of containers count as they do in the mesh.
 //!
-//! The VM claims nothing for this: it only restricts what it receives itself.
+//! Egress policies apply to the external backends of Services, because the mesh leads the VM's connections there.
+//!
+//! The VM claims nothing for this: it only restricts its own traffic.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use clustermesh_api::manifest::{PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
@@ -50,19 +52,78 @@ pub struct Machine<'a> {
     pub udp_ports: &'a [u16],
     /// TCP ports that hosts need from each other.
     pub tcp_ports: &'a [u16],
+    /// TCP ports of the cluster's servers.
+    pub server_ports: &'a [u16],
+    /// The backends of Services that are outside the mesh.
+    pub external_backends: &'a BTreeSet<SocketAddr>,
 }
 
 /// The addresses of hosts, by the ports that are open to them.
 type Senders = BTreeMap<Vec<PortPrefix>, Vec<IpAddr>>;
 
 impl PolicyTables {
-    /// Returns the table of a VM; `None` if no policy restricts its ingress, and it does not use mTLS.
+    /// Returns the table of a VM; `None` if no policy restricts such traffic, and it does not use mTLS.
     #[must_use]
     pub fn machine_rules(&self, machine: &Machine<'_>) -> Option<Table> {
         let flags = self.policed.get(&machine.identity)?.flags;
-        if flags & (POLICED_INGRESS | POLICED_MTLS) == 0 {
-            return None;
+        let mut chains = Vec::from_iter(self.egress_chain(machine));
+        if flags & (POLICED_INGRESS | POLICED_MTLS) != 0 {
+            chains.extend(self.ingress_chains(machine, flags));
         }
+        chains.extend(Chain::for_replies(&chains, |_| Rule::new()));
+        (!chains.is_empty()).then_some(Table {
+            id: machine.table,
+            sets: Vec::new(),
+            chains,
+        })
+    }
+
+    /// Whether [`Machine::external_backends`] can matter for this identity.
+    #[must_use]
+    pub fn restricts(&self, identity: u32) -> bool {
+        self.policed.get(&identity).is_some()
+    }
+
+    fn egress_chain(&self, machine: &Machine<'_>) -> Option<Chain> {
+        let mut denials = Vec::new();
+        for protocol in [Tcp, Udp] {
+            let mut by_port = BTreeMap::<u16, Vec<IpAddr>>::new();
+            for backend in machine.external_backends {
+                let attempt = Attempt {
+                    direction: PolicyType::Egress,
+                    own: machine.identity,
+                    other: IDENTITY_WORLD,
+                    protocol: protocol as u8,
+                    port: backend.port(),
+                };
+                if !machine.server_ports.contains(&backend.port())
+                    && !self.passes(&attempt, backend.ip())
+                {
+                    by_port
+                        .entry(backend.port())
+                        .or_default()
+                        .push(backend.ip());
+                }
+            }
+            for (port, hosts) in by_port {
+                let to = |ip| Rule::new().address_in(Destination, ip, hosts.iter().copied());
+                denials.extend(Ip::BOTH.map(|ip| {
+                    to(ip)
+                        .ports(&[protocol], Destination, &[port])
+                        .counter()
+                        .drop()
+                }));
+            }
+        }
+        let judged = answers()
+            .into_iter()
+            .chain([Rule::new().oif(machine.device), Rule::new().oif("lo")]);
+        let chain =
+            Chain::filter("sent", Hook::Output, priority::FILTER).with(judged.map(Rule::accept));
+        (!denials.is_empty()).then(|| chain.with(denials))
+    }
+
+    fn ingress_chains(&self, machine: &Machine<'_>, flags: u32) -> Vec<Chain> {
         let (mut known, mut unidentified) = (Vec::new(), machine.pods.to_vec());
         let open_to = |other, ip| {
             let attempt = Attempt {
@@ -172,11 +233,7 @@ impl PolicyTables {
                 first,
             ]);
         }
-        Some(Table {
-            id: machine.table,
-            sets: Vec::new(),
-            chains,
-        })
+        chains
     }
 
     /// Ports that ingress entries allow to everybody in the mesh, and that nobody there is denied or needs mTLS for.
@@ -211,7 +268,11 @@ fn exempt(machine: &Machine<'_>, is_translated: bool) -> Vec<Rule> {
     let rule = Rule::new;
     // Conntrack may have begun in the middle of the agent's own connection, and then mistakes its direction.
     let mut all = vec![
-        rule().not_tcp_flags(tcp::SYN | tcp::ACK, tcp::SYN),
+        rule().not_tcp_flags(tcp::SYN | tcp::ACK, tcp::SYN).ports(
+            &[Tcp],
+            Source,
+            machine.server_ports,
+        ),
         rule().iif("lo"),
         rule().iif(machine.device),
     ];

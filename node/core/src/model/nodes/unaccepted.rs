@@ -15,6 +15,15 @@ impl Nodes {
 }
 
 impl Model {
+    /// Whether a peer's node or VM names this address, and it counts as an external host all the same.
+    #[must_use]
+    pub fn is_unaccepted(&self, address: IpAddr) -> bool {
+        self.nodes
+            .unaccepted
+            .values()
+            .any(|all| all.contains(&address))
+    }
+
     /// Call this before a node claims its addresses, and without any once it has dropped its claims.
     pub(super) fn note_unaccepted(&mut self, index: u32, addresses: &[IpAddr]) {
         let before = self.nodes.unaccepted.get(&index);

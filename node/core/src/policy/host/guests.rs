@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::{CiliumRule, PolicyType};
-use clustermesh_ebpf_abi::DNAT_ONLY_MARK_BIT;
+use clustermesh_ebpf_abi::{DNAT_ONLY_MARK_BIT, GUEST_FLOW_MARK_BIT};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
 use clustermesh_nftables::{Chain, Hook, Ip, Rule, ct};
@@ -14,6 +14,9 @@ use clustermesh_nftables::{Chain, Hook, Ip, Rule, ct};
 use super::sets::{GUEST_PODS, GUESTS, NODES, OWN, PEERS};
 use super::{Host, KNOCK_PORT, PINGS, always_let_in, with_ports};
 use crate::policy::{PolicyNode, PolicyRecords};
+
+/// The name of the base chain.
+pub(super) const CHAIN: &str = "guests";
 
 impl PolicyRecords {
     /// Whether this host is a node that has guests.
@@ -46,7 +49,7 @@ impl PolicyRecords {
                     .not_in_set(Source, ip, NODES),
             );
         }
-        let first = host.mode.base_chain("guests", Hook::Input);
+        let first = host.mode.base_chain(CHAIN, Hook::Input);
         let first = first
             .with([Rule::new().not_iif(host.pod_devices).accept()])
             .with(guests.into_iter().map(|of| of.goto(&name)));
@@ -57,6 +60,9 @@ impl PolicyRecords {
             let others = self.others(host, &side).into_iter();
             Vec::from_iter(others.flat_map(|other| with_ports(&other, &side)))
         });
+        // A reply may enter the mesh although its request has come beside it, so only the replies of these connections are judged.
+        let allowed =
+            allowed.map(|rule| rule.set_ct_mark(GUEST_FLOW_MARK_BIT, GUEST_FLOW_MARK_BIT));
         let open = always_let_in(host)
             .into_iter()
             .chain(for_guests(host))

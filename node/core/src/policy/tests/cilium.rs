@@ -112,7 +112,7 @@ fn side_matches(
         CiliumEntity::World => attempt.other == IDENTITY_WORLD,
         CiliumEntity::RemoteNode => attempt.other == IDENTITY_REMOTE_NODE,
         CiliumEntity::Cluster => {
-            let is_own = |pod: &ModelPod| pod.labels[CLUSTER_LABEL] == CLUSTERS[0];
+            let is_own = |pod: &ModelPod| side.is_deny || pod.labels[CLUSTER_LABEL] == CLUSTERS[0];
             attempt.other == IDENTITY_REMOTE_NODE || other.pod.is_some_and(is_own)
         }
         _ => false,
