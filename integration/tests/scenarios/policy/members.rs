@@ -1,13 +1,14 @@
 //! The table in SECURITY.md: what each kind of member can reach, read and claim under default settings, also after its removal.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_client::TlsPaths;
 use clustermesh_integration::lab::cluster::Cluster;
-use clustermesh_integration::lab::host::run;
+use clustermesh_integration::lab::host::{command_in, run};
 use clustermesh_integration::lab::machine::Machine;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
@@ -70,6 +71,13 @@ const TABLE: [(Row, &str, [bool; 5]); 12] = [
 /// The TCP ports at which the agent listens for other hosts, each with whether VMs reach it. No peer's pod reaches any.
 const LISTENERS: [(u16, bool); 2] = [(53, true), (4_247, true)];
 const SSH: u16 = 22;
+/// DNS, which is closed like its TCP port. Every host of the mesh reaches the tunnel and WireGuard.
+const AGENTS_UDP_PORTS: [u16; 3] = [53, 8_472, 51_871];
+/// The entry point, the client port and enrolment. The table's rows say what each certificate gets there.
+const SERVERS_TCP_PORTS: [u16; 3] = [443, 2_379, 2_381];
+/// The relay, which takes only the datagrams of a link that TLS has opened.
+const SERVERS_UDP_PORTS: [u16; 2] = [443, 2_379];
+const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// A new kind does not compile until it has a row.
 const fn row_of(kind: ManifestKind) -> Row {
@@ -400,22 +408,35 @@ impl Scene {
         all(join_all(checks).await)
     }
 
-    /// A new listener fails here until [`LISTENERS`] has it.
+    /// A new listener fails here until one of the lists of ports has it.
     async fn check_listeners(&self, a: &Cluster) -> Result<()> {
-        let listed = run(a.node(0).command(Path::new("ss")).arg("-Hltn"))
-            .await?
-            .stdout;
-        let listed = String::from_utf8(listed)?;
-        let addresses = listed
-            .lines()
-            .filter_map(|line| line.split_whitespace().nth(3)?.rsplit_once(':'));
-        let public = addresses.filter(|(host, _)| !host.starts_with("127.") && *host != "[::1]");
-        let ports = BTreeSet::from_iter(public.filter_map(|(_, port)| port.parse::<u16>().ok()));
-        let known = BTreeSet::from_iter(LISTENERS.map(|of| of.0).into_iter().chain([SSH]));
-        ensure!(
-            ports == known,
-            "decide who may reach each of these:\n{listed}"
-        );
+        let of_agent = Vec::from_iter(LISTENERS.map(|of| of.0).into_iter().chain([SSH]));
+        let (node, server) = (a.node(0).netns(), a.replica(0).netns());
+        for (netns, protocol, known) in [
+            (node, "--tcp", &of_agent[..]),
+            (node, "--udp", &AGENTS_UDP_PORTS),
+            (server, "--tcp", &SERVERS_TCP_PORTS),
+            (server, "--udp", &SERVERS_UDP_PORTS),
+        ] {
+            let mut ss = command_in(netns, None, Path::new("ss"));
+            let listed = String::from_utf8(run(ss.args(["-Hln", protocol])).await?.stdout)?;
+            let addresses = listed
+                .lines()
+                .filter_map(|line| line.split_whitespace().nth(3)?.rsplit_once(':'));
+            let public =
+                addresses.filter(|(host, _)| !host.starts_with("127.") && *host != "[::1]");
+            let mut ports =
+                BTreeSet::from_iter(public.filter_map(|(_, port)| port.parse::<u16>().ok()));
+            // `ss` cannot tell a UDP client's socket from a listener.
+            ports.retain(|port| {
+                protocol == "--tcp" || known.contains(port) || !EPHEMERAL_PORTS.contains(port)
+            });
+            ensure!(
+                ports == BTreeSet::from_iter(known.iter().copied()),
+                "decide who may reach each of these in {netns} {protocol}:
+{listed}"
+            );
+        }
         for (port, is_for_machines) in LISTENERS {
             let python = Path::new("python3");
             let found = tokio::join!(
