@@ -33,7 +33,7 @@ use crate::keys;
 use crate::manifests::apply_workload;
 use crate::members::{is_displaced, is_never, machine_key, member};
 use crate::reader::{Kv, Reader};
-use crate::removals::Removed;
+use crate::receipt::Removed;
 use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 use crate::trust::{is_barred, orders};

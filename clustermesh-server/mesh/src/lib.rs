@@ -36,6 +36,7 @@ mod agent_programs;
 mod holders;
 mod index;
 mod members;
+mod receipt;
 mod sessions;
 #[cfg(test)]
 mod test_support;

@@ -7,108 +7,16 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::ledger::{RECEIPTS_PER_CLASS_MAX, REMOVED_PREFIX, receipt};
-use clustermesh_api::roster::Incarnation;
-use sha2::{Digest as _, Sha256};
 
 use crate::allocate::Plan;
-use crate::enrolment::{self, Approval, approvals, machines, tokens};
+use crate::enrolment::{self, approvals, machines, tokens};
+use crate::receipt::{Removed, SECRET_KEY};
 use crate::{ClusterSettings, Draft, Reader, roster, trust};
 
-/// Agents and peers read nothing below the allocator's prefix.
-const SECRET_KEY: &str = "clustermesh.io/alloc/receipts/key";
 /// Below it, a member keeps the receipts of each founder.
 const WITNESSED_PREFIX: &str = "clustermesh.io/alloc/receipts/of/";
 /// The receipts that count in one message.
 pub const RECEIPTS_MAX: usize = 2 * RECEIPTS_PER_CLASS_MAX;
-
-/// Whatever can be removed.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Removed<'a> {
-    /// By the hash of its key.
-    Machine(&'a str),
-    /// By its id.
-    Token(&'a str),
-    /// The same, by its last use.
-    UsedToken(&'a str),
-    /// That of a VM with this name, after its use or denial.
-    Approval(&'a str, &'a Approval),
-    /// By the hash of its secret.
-    Invitation(&'a str),
-    Cluster(&'a str, &'a Incarnation),
-    /// By its groups, and the version of the claim that made it.
-    Link(&'a (String, String), u32),
-    /// A cluster's place in a group, by the version of the claim that made it.
-    Place(&'a str, &'a Incarnation, u32),
-    /// A cluster's standing as a founder, likewise.
-    Founder(&'a str, &'a Incarnation, u32),
-    /// All tokens and approvals, at a forced rotation of the CA. By the number of CAs that were barred before.
-    AllGrants(usize),
-    /// That of a peer, user or node, by its serial number.
-    Certificate(&'a str),
-}
-
-impl Removed<'_> {
-    fn receipt(self, secret: &[u8]) -> u64 {
-        let subject = match self {
-            Self::Machine(key) => format!("machine {key}"),
-            Self::Token(id) | Self::UsedToken(id) => format!("token {id}"),
-            Self::Approval(name, of) => {
-                format!("approval {name} {} {}", of.key_sha256, of.expires_unix_ms)
-            }
-            Self::Invitation(secret) => format!("invitation {secret}"),
-            Self::Cluster(name, of) => format!("cluster {name} {} {}", of.number, of.first_ca),
-            Self::Link((one, other), version) => format!("link {one} {other} {version}"),
-            Self::Place(name, of, version) => format!("place {name} {} {version}", of.number),
-            Self::Founder(name, of, version) => format!("founder {name} {} {version}", of.number),
-            Self::AllGrants(barred) => format!("grants {barred}"),
-            Self::Certificate(serial) => format!("certificate {serial}"),
-        };
-        // The secret has a fixed length, and a truncated hash cannot be extended.
-        let hash = Sha256::new()
-            .chain_update(secret)
-            .chain_update(subject)
-            .finalize();
-        hash.iter()
-            .take(8)
-            .fold(0, |all, byte| all << 8 | u64::from(*byte))
-    }
-
-    /// Ordinary joins have a class of their own, so that they displace no revocation.
-    const fn class(self) -> &'static str {
-        match self {
-            Self::UsedToken(_) | Self::Approval(..) | Self::Invitation(_) => "used",
-            _ => "revoked",
-        }
-    }
-
-    fn key(self, secret: &[u8]) -> String {
-        format!(
-            "{REMOVED_PREFIX}{}/{:016x}",
-            self.class(),
-            self.receipt(secret)
-        )
-    }
-
-    /// Adds its receipt to a plan.
-    pub(crate) fn note(self, draft: &mut Draft<'_>) {
-        let Some(secret) = draft.get(SECRET_KEY.as_bytes()) else {
-            return;
-        };
-        let prefix = format!("{REMOVED_PREFIX}{}/", self.class());
-        let number = |value: &[u8]| serde_json::from_slice::<u64>(value).unwrap_or(0);
-        let held = draft.list(prefix.as_bytes());
-        let newest = held.iter().map(|kv| number(&kv.value)).max().unwrap_or(0);
-        if held.len() >= RECEIPTS_PER_CLASS_MAX
-            && let Some(oldest) = held.into_iter().min_by_key(|kv| number(&kv.value))
-        {
-            draft.delete(oldest.key);
-        }
-        draft.put(
-            self.key(&secret.value),
-            newest.saturating_add(1).to_string(),
-        );
-    }
-}
 
 /// Gives a store its key, unless it has one.
 pub fn ensure_secret(draft: &mut Draft<'_>, random: u128) {
@@ -159,7 +67,9 @@ pub fn plan_repeat(
     };
     let of_approvals = || {
         let mut all = approvals(reader).into_iter();
-        let (name, approval) = all.find(|(name, of)| is_lost(Removed::Approval(name, of)))?;
+        let (name, approval) = all.find(|(name, of)| {
+            is_lost(Removed::Approval(name, &of.key_sha256, of.expires_unix_ms))
+        })?;
         let plan = enrolment::plan_deny(reader, &name, &approval.key_sha256, 0).ok()?;
         Some((plan.txn, format!("the approval of VM {name}")))
     };

@@ -24,7 +24,7 @@ pub use fitness::{check_fit, inherited};
 pub use invitation::{Invitation, Newcomer};
 
 use crate::allocate::Plan;
-use crate::removals::Removed;
+use crate::receipt::Removed;
 use crate::{Draft, Reader};
 use claims::{Claim, Fact, Path, Voucher, check_group};
 

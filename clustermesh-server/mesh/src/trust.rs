@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::allocate::Plan;
 use crate::members::is_removed;
-use crate::removals::Removed;
+use crate::receipt::Removed;
 use crate::{Draft, Reader, keys, sessions};
 
 /// The key of the [`Orders`].

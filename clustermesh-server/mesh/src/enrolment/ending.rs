@@ -15,7 +15,7 @@ use crate::holders::clear_endpoints;
 use crate::keys;
 use crate::members::{is_displaced, machine, machine_key};
 use crate::reader::Reader;
-use crate::removals::Removed;
+use crate::receipt::Removed;
 use crate::settings::ClusterSettings;
 
 /// Plans the end of a machine that leaves. `instance_id` is that of its last agent. False, and nothing is done, if the last session

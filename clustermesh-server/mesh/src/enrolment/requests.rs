@@ -15,7 +15,7 @@ use crate::allocate::Plan;
 use crate::draft::Draft;
 use crate::members::{APPROVAL_PROOF, machine};
 use crate::reader::Reader;
-use crate::removals::Removed;
+use crate::receipt::Removed;
 use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
@@ -207,7 +207,7 @@ pub fn plan_ask(
         };
         admit(&mut draft, settings, &admission, now_unix_ms)?;
         draft.delete(approval_key(node));
-        Removed::Approval(node, &approval).note(&mut draft);
+        Removed::Approval(node, key_sha256, approval.expires_unix_ms).note(&mut draft);
         draft.delete(request_key(node, key_sha256));
         return Ok(Plan {
             txn: draft.into_txn(),
@@ -414,7 +414,7 @@ pub fn plan_deny(
         return Err(EnrolmentError::NoRequest(node.to_owned()));
     }
     if let Some((_, approval)) = &approved {
-        Removed::Approval(node, approval).note(&mut draft);
+        Removed::Approval(node, &approval.key_sha256, approval.expires_unix_ms).note(&mut draft);
         let key = approval_key(node);
         draft.guard(key.clone());
         draft.delete(key);

@@ -1,4 +1,4 @@
-//! Keeps from a VM the parts of Services and policies that can hold credentials: other tools' annotations, the checks that the VM
+//! Keeps from a VM the parts of Services and policies that can hold credentials. They are other tools' annotations, the checks that the VM
 //! does not run, and the header values of rules that do not select it. Pure.
 
 use std::collections::BTreeMap;
