@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use clustermesh_api::manifest::{KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_NODE, Manifest};
+use clustermesh_api::manifest::{
+    KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_NODE, KIND_WORKLOAD, Manifest,
+};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
@@ -66,7 +68,10 @@ impl Objects {
             .values()
             .filter_map(|pod| pod.spec.node.as_ref())
             .all(has_agent);
-        if std::mem::replace(&mut installation.has_all_agents, has_all) && has_all {
+        // A controller that starts after the end finds the pods in the store, and the policy gone.
+        let has_ended =
+            !stored.contains_key(&key()) && stored.keys().any(|key| key.kind == KIND_WORKLOAD);
+        if (std::mem::replace(&mut installation.has_all_agents, has_all) || has_ended) && has_all {
             self.installation = None;
         }
         self.changed.insert(key());
@@ -145,6 +150,11 @@ mod tests {
         ] {
             assert_eq!(has_policy(&mut objects, agents), expected, "{agents:?}");
         }
+        objects.begin_installation(vec!["10.1.0.0/16".parse().unwrap()]);
+        assert!(
+            !has_policy(&mut objects, &["n1", "slow"]),
+            "after a restart"
+        );
 
         let mut objects = installing();
         assert!(has_policy(&mut objects, &[]));
