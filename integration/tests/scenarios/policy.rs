@@ -5,7 +5,7 @@ mod audit;
 pub mod defaults;
 mod dns;
 mod enforcement;
-mod feeds;
+pub mod feeds;
 mod fqdn;
 mod host_exemptions;
 mod http;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use clustermesh_ebpf::Maps;
 use clustermesh_ebpf::abi::{
-    CONNECTION_FROM_POD, CONNECTION_OF_POD, ConnectionKey, ConnectionValue,
+    CONNECTION_FROM_POD, CONNECTION_OF_POD, ConnectionKey, ConnectionValue, ENDPOINT_HOST,
 };
-use clustermesh_node_core::kernel::tables::address;
+use clustermesh_node_core::kernel::tables::{address, host_key};
 use clustermesh_node_core::records::WorkloadName;
 use nix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
@@ -77,7 +77,19 @@ fn write(maps: &Maps, netns: &Path) -> anyhow::Result<()> {
     write_flows(maps, connections.iter().map(flow))
 }
 
-/// Each flow has its protocol, the pod's end and the other one, and whether the pod began it. An earlier note stays.
+/// The identity by which policies judge the replies to a client. It is 0 for this node and for external hosts, whose next packet decides.
+fn identity_of(maps: &Maps, client: IpAddr) -> Result<u32, clustermesh_ebpf::Error> {
+    Ok(match maps.endpoints.get(&address(client))? {
+        Some(local) if local.flags & ENDPOINT_HOST != 0 => 0,
+        Some(pod) => pod.identity,
+        None => maps
+            .ipcache
+            .get(&host_key(client))?
+            .map_or(0, |remote| remote.identity),
+    })
+}
+
+/// Each flow has its protocol, the pod's end and the other one, and whether the pod began it.
 fn write_flows(
     maps: &Maps,
     flows: impl Iterator<Item = (u8, [SocketAddr; 2], bool)>,
@@ -94,17 +106,23 @@ fn write_flows(
             kind: CONNECTION_OF_POD,
             reserved: [0; 2],
         };
-        // A SYN that the programs have seen counts more: the pod can make any of its sockets look accepted.
-        let flags = match maps.begun.get(&key)? {
-            Some(seen) => seen.flags,
-            None if is_client => CONNECTION_FROM_POD,
-            None => 0,
+        let seen = maps.begun.get(&key)?;
+        // A SYN that the programs have seen counts more: the pod can make any of its sockets look accepted. Of UDP, they
+        // may only have seen a datagram from the middle of the flow.
+        let flags = match seen {
+            Some(seen) if protocol == TCP => seen.flags,
+            _ if is_client => CONNECTION_FROM_POD,
+            _ => 0,
         };
-        let value = ConnectionValue {
+        let mut value = ConnectionValue {
             flags,
             seen_seconds,
             ..ConnectionValue::default()
         };
+        if flags & CONNECTION_FROM_POD == 0 {
+            let known = seen.map(|seen| seen.client()).filter(|client| *client != 0);
+            value.set_client(known.map_or_else(|| identity_of(maps, other.ip()), Ok)?);
+        }
         entries.push((key, value));
     }
     Ok(maps.begun.upsert(&entries)?)

@@ -16,13 +16,13 @@ const HOST_POLICY: &str =
     spec: {nodeSelector: {}, enableDefaultDeny: {ingress: false}, RULES}}";
 
 /// A UDP flow whose client has sent once, and then only listens.
-struct Feed {
-    server: UdpSocket,
-    client: UdpSocket,
+pub struct Feed {
+    pub server: UdpSocket,
+    pub client: UdpSocket,
 }
 
 impl Feed {
-    async fn open(client: &str, server: &str, at: SocketAddr) -> Result<Self> {
+    pub async fn open(client: &str, server: &str, at: SocketAddr) -> Result<Self> {
         let bind = |netns, own: SocketAddr| {
             let socket = in_netns(&netns_path(netns), move || Ok(UdpSocket::bind(own)?))?;
             socket.set_read_timeout(Some(Duration::from_millis(200)))?;
@@ -43,7 +43,9 @@ impl Feed {
         Ok(feed)
     }
 
-    async fn flows(&self) -> Result<()> {
+    pub async fn flows(&self) -> Result<()> {
+        // Earlier datagrams must not count.
+        while self.client.recv(&mut [0]).is_ok() {}
         until("the feed arrives", || async {
             self.server.send(b"x")?;
             Ok(Some(self.client.recv(&mut [0]).map(drop)?))

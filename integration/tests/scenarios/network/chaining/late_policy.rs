@@ -1,8 +1,9 @@
 //! Connections on the fast path cost no conntrack entry, flow or routing rule. A later policy still knows who began them.
 
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_ebpf::Maps;
@@ -16,6 +17,7 @@ use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 
 use super::{SERVICE, idle_connection_by, install_first_plugin, start_pod, until_endpoints};
+use crate::policy::feeds::Feed;
 use crate::verdict::Drops;
 
 /// `web` may be called only by `client`, and may call only `other`.
@@ -70,6 +72,44 @@ impl Open {
         );
         Ok(())
     }
+}
+
+/// Applies [`POLICY`] while two UDP feeds run. It denies the one that `web` serves, and allows the one that `web` has subscribed to.
+async fn feeds_follow_the_first_policy(cluster: &Cluster, web: &Pod, other: &Pod) -> Result<()> {
+    let node = cluster.node(1);
+    // kube-proxy turns the host's conntrack on.
+    shell(node, "nft 'table inet proxy { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }'").await?;
+    let at = |pod: &Pod| anyhow::Ok(SocketAddr::new(pod.address(false)?.parse()?, 7000));
+    let denied = Feed::open(other.netns(), web.netns(), at(web)?).await?;
+    let allowed = Feed::open(web.netns(), other.netns(), at(other)?).await?;
+    let send = async {
+        let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        loop {
+            ticks.tick().await;
+            _ = [&denied, &allowed].map(|feed| feed.server.send(b"x"));
+        }
+    };
+    let apply = async {
+        cluster.apply(POLICY).await?;
+        cluster.wait_converged().await
+    };
+    tokio::select! {
+        applied = apply => applied?,
+        () = send => {}
+    }
+    allowed.flows().await?;
+    while denied.client.recv(&mut [0]).is_ok() {}
+    let before = node.drops("policy-revoked").await?;
+    until("the denied feed is dropped", || async {
+        denied.server.send(b"x")?;
+        Ok((node.drops("policy-revoked").await? > before).then_some(()))
+    })
+    .await?;
+    ensure!(
+        denied.client.recv(&mut [0]).is_err(),
+        "the denied feed arrives"
+    );
+    Ok(())
 }
 
 async fn shell(node: &Node, script: &str) -> Result<String> {
@@ -135,8 +175,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
 
     let by_v4 = Open::new(node, web, client, other, false)?;
     let by_v6 = Open::new(node, web, client, other, true)?;
-    cluster.apply(POLICY).await?;
-    cluster.wait_converged().await?;
+    feeds_follow_the_first_policy(cluster, web, other).await?;
     for open in [by_v4, by_v6] {
         open.check(node).await.context("after a first policy")?;
     }
