@@ -19,7 +19,7 @@ use clustermesh_rpc::v1::Hello;
 use ipnetwork::IpNetwork;
 use tracing::info;
 
-use super::{PolicyFeature, host, host_boot};
+use super::{PolicyFeature, host_boot};
 use crate::base::state::MACHINE_RULES_FILE;
 use crate::base::ticks;
 use crate::contract::feature::Ports;
@@ -206,7 +206,6 @@ impl PolicyFeature {
             pods: &pods,
             udp_ports: &ports.udp,
             tcp_ports: &tcp_ports,
-            server_ports: &host::server_ports(&self.node.config),
             external_backends,
         }))
     }

@@ -429,7 +429,7 @@ fn compile_policies(
 }
 
 /// The TCP ports at which this host may reach its servers.
-pub(super) fn server_ports(config: &Config) -> Vec<u16> {
+fn server_ports(config: &Config) -> Vec<u16> {
     let mut ports = config.encryption.control_ports.clone();
     ports.extend(
         config

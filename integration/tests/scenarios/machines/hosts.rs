@@ -186,18 +186,26 @@ async fn a_nodes_denial_holds_for_the_service(
     hosts: &[String],
 ) -> Result<()> {
     let ranges = Vec::from_iter(hosts.iter().map(|host| format!("{host}/32")));
-    let policy = json!({
-        "apiVersion": "cilium.io/v2", "kind": "CiliumClusterwideNetworkPolicy", "metadata": {"name": "no-hosts"},
-        "spec": {"nodeSelector": {}, "enableDefaultDeny": {"egress": false}, "egressDeny": [{"toCIDR": ranges}]},
-    });
-    b.apply(&policy.to_string()).await?;
-    b.wait_converged().await?;
-    let tried = report(
-        b.node(0).traffic_command(),
-        &format!("reach --timeout-ms=1000 --tcp {to}"),
-    )
-    .await?;
-    ensure!(tried["tcp"] == json!([]), "{tried}");
+    for (mut spec, passes) in [
+        (
+            json!({"enableDefaultDeny": {"egress": false}, "egressDeny": [{"toCIDR": ranges}]}),
+            false,
+        ),
+        (json!({"egress": [{"toEntities": ["cluster"]}]}), false),
+        (json!({"egress": [{"toCIDR": ranges}]}), true),
+    ] {
+        spec["nodeSelector"] = json!({});
+        let policy = json!({"apiVersion": "cilium.io/v2", "kind": "CiliumClusterwideNetworkPolicy", "metadata": {"name": "no-hosts"}, "spec": spec});
+        b.apply(&policy.to_string()).await?;
+        b.wait_converged().await?;
+        let limit_ms = if passes { 30_000 } else { 1_000 };
+        let tried = report(
+            b.node(0).traffic_command(),
+            &format!("reach --timeout-ms={limit_ms} --tcp {to}"),
+        )
+        .await?;
+        ensure!((tried["tcp"] == json!([to])) == passes, "{spec}: {tried}");
+    }
     b.run_cli(&["delete", "ciliumclusterwidenetworkpolicy", "no-hosts"])
         .await?;
     b.wait_converged().await

@@ -428,7 +428,8 @@ async fn a_node_takes_and_sends_what_policies_for_it_allow_and_never_loses_its_s
         let table = run(list.args(["list", "table", "inet", "clustermesh_host"])).await?;
         let table = String::from_utf8(table.stdout)?;
         let counts = |line: &&str| line.contains("counter packets") && !line.contains("packets 0 ");
-        Ok((table.lines().filter(counts).count() == 2).then_some(()))
+        let of_requests = table.lines().take_while(|line| !line.contains("_replies"));
+        Ok((of_requests.filter(counts).count() == 2).then_some(()))
     })
     .await
     .unwrap();

@@ -196,13 +196,16 @@ impl PolicyRecords {
     /// Returns the table for a node, without its [`HostSets`]; `None` if no policy is for it, and it is not guarded.
     #[must_use]
     pub fn host_rules(&self, host: &Host<'_>) -> Option<Table> {
-        let mut chains = self.chains_for_requests(host);
+        let mut chains = self.chains_for_requests(host, false);
         if host.mode != HostMode::Audit {
             // The flows would show a logged reply as a request of the other side.
-            let silent = self.chains_for_requests(&Host {
-                mode: HostMode::Drop,
-                ..*host
-            });
+            let silent = self.chains_for_requests(
+                &Host {
+                    mode: HostMode::Drop,
+                    ..*host
+                },
+                true,
+            );
             chains.extend(Chain::for_replies(&silent, |chain| match chain {
                 guests::CHAIN => Rule::new().ct_mark(GUEST_FLOW_MARK_BIT, GUEST_FLOW_MARK_BIT),
                 _ => Rule::new().ct_mark(EXEMPT_FLOW_MARK_BIT, 0),
@@ -218,7 +221,8 @@ impl PolicyRecords {
         })
     }
 
-    fn chains_for_requests(&self, host: &Host<'_>) -> Vec<Chain> {
+    /// With `are_for_replies`, the chains are the pattern of those for replies.
+    fn chains_for_requests(&self, host: &Host<'_>, are_for_replies: bool) -> Vec<Chain> {
         let rules = self.rules_for_node(host.cluster, host.node);
         let mut chains = self.chains_for_guests(host, &rules);
         let is_firewall = host.is_firewall && rules.iter().any(|rule| restricts(rule));
@@ -241,6 +245,14 @@ impl PolicyRecords {
                 ),
             };
             let mut own = own.clone();
+            if are_for_replies {
+                // A stream that is older than the table gets its mark only by its next ACK. A denied one stalls without its ACKs.
+                let stream = Rule::new().ip_protocols([Tcp as u8]);
+                own.push(match direction {
+                    PolicyType::Ingress => stream.iif(host.pod_devices),
+                    PolicyType::Egress => stream.oif(host.pod_devices),
+                });
+            }
             let mut chain = host.mode.base_chain(name, hook);
             if direction == PolicyType::Ingress {
                 // Clients of a Service whose backend is this host.
@@ -255,7 +267,9 @@ impl PolicyRecords {
             } else if let denials = self.denials_of_peer_hosts(host, &rules)
                 && !denials.is_empty()
             {
-                chain = chain.with(answers().map(Rule::accept)).with(denials);
+                // The agent's probes decide for the node's pods too, and gateways have policies of their own.
+                let exempt = answers().into_iter().chain(own.iter().cloned());
+                chain = chain.with(exempt.map(accept)).with(denials);
             }
             chain = chain.with(always.into_iter().map(accept));
             chain = chain.with(without_translated(host, direction));
@@ -498,7 +512,7 @@ impl PolicyRecords {
 }
 
 /// Accepts a request, so that its replies pass too.
-fn accept(request: Rule) -> Rule {
+pub(super) fn accept(request: Rule) -> Rule {
     match request.reads_mark() {
         true => request
             .set_ct_mark(EXEMPT_FLOW_MARK_BIT, EXEMPT_FLOW_MARK_BIT)

@@ -17,12 +17,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use clustermesh_api::manifest::{PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
-    DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_MTLS, DIRECTION_OUTSIDE, IDENTITY_ANY,
-    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, POLICED_INGRESS, POLICED_MTLS, POLICED_MTLS_STRICT,
-    of_peer,
+    CONTROL_MARK, DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_MTLS, DIRECTION_OUTSIDE,
+    EXEMPT_FLOW_MARK_BIT, IDENTITY_ANY, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, MARK_MASK,
+    POLICED_INGRESS, POLICED_MTLS, POLICED_MTLS_STRICT, of_peer,
 };
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
@@ -30,10 +31,13 @@ use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table, TableId, ct, priority, 
 use ipnetwork::IpNetwork;
 
 use super::compile::{PortPrefix, PortSet};
-use super::host::{KNOCK_PORT, NEIGHBOURS, answers};
+use super::host::{KNOCK_PORT, NEIGHBOURS, accept, answers};
 use super::nodes::PolicyNodes;
 use super::{Attempt, PolicyTables};
 use crate::addresses::multicast;
+
+/// Linux's default range for the source ports of clients.
+const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// A VM, and the traffic that no policy means.
 #[derive(Clone, Copy, Debug)]
@@ -52,8 +56,6 @@ pub struct Machine<'a> {
     pub udp_ports: &'a [u16],
     /// TCP ports that hosts need from each other.
     pub tcp_ports: &'a [u16],
-    /// TCP ports of the cluster's servers.
-    pub server_ports: &'a [u16],
     /// The backends of Services that are outside the mesh.
     pub external_backends: &'a BTreeSet<SocketAddr>,
 }
@@ -70,7 +72,9 @@ impl PolicyTables {
         if flags & (POLICED_INGRESS | POLICED_MTLS) != 0 {
             chains.extend(self.ingress_chains(machine, flags));
         }
-        chains.extend(Chain::for_replies(&chains, |_| Rule::new()));
+        chains.extend(Chain::for_replies(&chains, |_| {
+            Rule::new().ct_mark(EXEMPT_FLOW_MARK_BIT, 0)
+        }));
         (!chains.is_empty()).then_some(Table {
             id: machine.table,
             sets: Vec::new(),
@@ -81,7 +85,7 @@ impl PolicyTables {
     /// Whether [`Machine::external_backends`] can matter for this identity.
     #[must_use]
     pub fn restricts(&self, identity: u32) -> bool {
-        self.policed.get(&identity).is_some()
+        self.policed.contains_key(&identity)
     }
 
     fn egress_chain(&self, machine: &Machine<'_>) -> Option<Chain> {
@@ -96,9 +100,7 @@ impl PolicyTables {
                     protocol: protocol as u8,
                     port: backend.port(),
                 };
-                if !machine.server_ports.contains(&backend.port())
-                    && !self.passes(&attempt, backend.ip())
-                {
+                if !self.passes(&attempt, backend.ip()) {
                     by_port
                         .entry(backend.port())
                         .or_default()
@@ -115,11 +117,13 @@ impl PolicyTables {
                 }));
             }
         }
-        let judged = answers()
-            .into_iter()
-            .chain([Rule::new().oif(machine.device), Rule::new().oif("lo")]);
-        let chain =
-            Chain::filter("sent", Hook::Output, priority::FILTER).with(judged.map(Rule::accept));
+        let judged = answers().into_iter().chain([
+            Rule::new().oif(machine.device),
+            Rule::new().oif("lo"),
+            // A Service may have a server or the agent's HTTP proxy as its backend.
+            Rule::new().mark(MARK_MASK, &[CONTROL_MARK]),
+        ]);
+        let chain = Chain::filter("sent", Hook::Output, priority::FILTER).with(judged.map(accept));
         (!denials.is_empty()).then(|| chain.with(denials))
     }
 
@@ -266,13 +270,11 @@ fn open_ports(flags: u32, allowed: PortSet, closed: &PortSet) -> PortSet {
 /// Matches for all that keeps the VM in its network and in the mesh.
 fn exempt(machine: &Machine<'_>, is_translated: bool) -> Vec<Rule> {
     let rule = Rule::new;
-    // Conntrack may have begun in the middle of the agent's own connection, and then mistakes its direction.
+    // Conntrack may have begun in the middle of one of the VM's own connections, and then mistakes its direction.
     let mut all = vec![
-        rule().not_tcp_flags(tcp::SYN | tcp::ACK, tcp::SYN).ports(
-            &[Tcp],
-            Source,
-            machine.server_ports,
-        ),
+        rule()
+            .not_tcp_flags(tcp::SYN | tcp::ACK, tcp::SYN)
+            .port_range(&[Tcp], Destination, EPHEMERAL_PORTS),
         rule().iif("lo"),
         rule().iif(machine.device),
     ];

@@ -1,4 +1,4 @@
-//! Makes a node's denial of a peer's exported host hold for its Service, which leads to a port of that peer's nodes.
+//! Makes a node's egress policies for a peer's exported host hold for its Service, which leads to a port of that peer's nodes.
 
 use clustermesh_api::manifest::{CiliumEntity, CiliumRule, CiliumSide, PolicyProtocol, PolicyType};
 use clustermesh_nftables::End::Destination;
@@ -16,16 +16,26 @@ impl PolicyRecords {
         rules: &[&CiliumRule],
     ) -> Vec<Rule> {
         let mut sides = Vec::from_iter(rules.iter().flat_map(|rule| rule.sides()));
-        sides.retain(|side| side.is_deny && side.direction == PolicyType::Egress);
+        sides.retain(|side| side.direction == PolicyType::Egress);
+        let is_closed = rules
+            .iter()
+            .any(|rule| rule.is_default_deny(PolicyType::Egress));
         let mut denials = Vec::new();
         for exported in self.names.peer_hosts() {
             let (protocol, of_policy) = match exported.protocol == Tcp as u8 {
                 true => (Tcp, PolicyProtocol::Tcp),
                 false => (Udp, PolicyProtocol::Udp),
             };
-            if sides.iter().any(|side| {
+            let names_it = |side: &CiliumSide<'_>| {
                 has_port(side, of_policy, exported.port) && self.names_address(side, exported)
-            }) {
+            };
+            let is_denied = sides.iter().any(|side| side.is_deny && names_it(side));
+            let is_allowed = sides.iter().any(|side| {
+                let names_its_nodes =
+                    has_port(side, of_policy, exported.router_port) && may_name_peers_nodes(side);
+                !side.is_deny && (names_it(side) || names_its_nodes)
+            });
+            if is_denied || (is_closed && !is_allowed) {
                 for ip in Ip::BOTH {
                     let to =
                         Rule::new().address_in(Destination, ip, exported.ranges.iter().copied());
@@ -49,4 +59,9 @@ impl PolicyRecords {
                         && !holes.iter().any(|hole| hole.contains(host.address))
                 })
     }
+}
+
+fn may_name_peers_nodes(side: &CiliumSide<'_>) -> bool {
+    let mut entities = side.entities.unwrap_or_default().iter();
+    entities.any(|of| matches!(of, CiliumEntity::RemoteNode | CiliumEntity::ClusterMesh))
 }

@@ -225,7 +225,6 @@ fn a_vm_restricts_a_node_whose_addresses_somebody_else_claims() {
             pods: &[],
             udp_ports: &[8472],
             tcp_ports: &[4240],
-            server_ports: &[2379],
             external_backends: &[].into(),
         })
     };
