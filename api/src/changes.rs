@@ -107,17 +107,17 @@ changes! {
         "through the mesh, VMs and other clusters reach a node only for Services, gateways and the mesh's own ports",
         "allow further ports, such as SSH or the API server's, by a host policy with `enableDefaultDeny: {ingress: false}`";
     VmsAsWorkloads = "vms_as_workloads",
-        "a VM's ingress policies also stop nodes at its underlay address, and a gateway on a VM no longer passes as `ingress` alone",
-        "admit the nodes that call such a VM, as for SSH, by the entity `cluster`; admit the labels of a VM that serves a gateway";
+        "a VM's ingress policies also stop nodes at its underlay address, its egress policies cover the external backends of Services, and a gateway on a VM no longer passes as `ingress` alone",
+        "admit the nodes that call such a VM, as for SSH, by the entity `cluster`; allow those backends by `toServices`; admit the labels of a VM that serves a gateway";
     GuardedHosts = "guarded_hosts",
         "PeerViews and the ingress policies of its Service's namespace guard an exported host, and a client's denial of its address or of `world` holds in every cluster",
-        "admit the peers' clients as you would for a pod with the Service's labels, and narrow the clients' denials";
+        "admit the peers' clients as you would for a pod with the Service's labels; narrow the clients' denials, and allow the host in a host policy that denies egress by default";
     LocalPodsHidden = "local_pods_hidden",
         "peers get no records of the pods in a namespace with `clustermesh.cilium.io/global: \"false\"`, so their policies cannot select those",
         "remove the annotation where such pods call a peer's pods that have ingress policies";
     ChainedGateways = "chained_gateways",
         "the ingress policies of a chained pod also stop the gateway on its own node",
-        "admit the entity `remote-node` there, or give the gateway an identity pod";
+        "admit the cluster's nodes there by `fromNodes: [{}]`, or give the gateway an identity pod";
     GuardedPodNetworks = "guarded_pod_networks",
         "pods send no UDP, except DNS, to other hosts in the pod networks of an encrypted peer",
         "let that peer export such a host, or narrow its `cluster.podNetworks`";
