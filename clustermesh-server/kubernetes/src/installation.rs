@@ -18,6 +18,9 @@ use crate::upkeep::until_done;
 /// The time that agents get to start. The age of the chart's ConfigMap measures it, so no restart or upgrade begins it again.
 const INSTALLATION_MAX: Duration = Duration::from_mins(15);
 
+/// No installation ends sooner, because the writer compares the store only once a minute.
+const INSTALLATION_MIN: Duration = Duration::from_mins(1);
+
 /// Call it before the watches start, so that no policy is written earlier.
 pub async fn follow(
     client: &Client,
@@ -36,7 +39,9 @@ pub async fn follow(
         return;
     };
     _ = changes
-        .send(Box::new(|objects| objects.begin_installation(ranges)))
+        .send(Box::new(move |objects| {
+            objects.begin_installation(ranges, time + INSTALLATION_MIN < INSTALLATION_MAX)
+        }))
         .await;
     let changes = changes.clone();
     tasks.spawn_finite("installation", async move {
