@@ -187,6 +187,16 @@ async fn revoke(global: &GlobalArgs, request: RevokeHolderRequest) -> Result<()>
     let (client, name, begun) = (connect(global).await?, request.name.clone(), Instant::now());
     let kind = request.kind.clone();
     let RevokeHolderResponse { serials, ended } = client.revoke_holder(request).await?;
+    if kind == "user"
+        && global
+            .access
+            .as_ref()
+            .is_some_and(|access| access.get().is_some())
+    {
+        output::note(
+            "warning: Kubernetes gives this user a new certificate for as long as RBAC allows it; remove the binding or the group's membership",
+        );
+    }
     output::note("waiting until all replicas have stored the revocation");
     loop {
         let mut behind = client.ca_status().await?.holders;

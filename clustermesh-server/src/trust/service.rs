@@ -358,7 +358,7 @@ impl trust_server::Trust for TrustService {
                     .is_empty());
         if serials.is_empty() && !is_known {
             return Err(Status::not_found(format!(
-                "no such certificate of {} {name} is known; `clustermesh ca status -o json` lists them",
+                "no such certificate of {} {name} is known; `clustermesh ca status -o json` lists them, and `clustermesh history` names the users of Kubernetes",
                 kind.as_str()
             )));
         }
