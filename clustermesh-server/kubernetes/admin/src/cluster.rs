@@ -22,6 +22,10 @@ use crate::certificates::Pair;
 pub const SERVER_LABEL: &str = "clustermesh.io/server";
 /// Annotation of that node: the cluster's number.
 pub const SERVER_CLUSTER_ID: &str = "clustermesh.io/server-cluster-id";
+/// Annotation of a server's Node if the cluster has another CNI plugin. It outlives the chart, and its value is one of [`GUEST_MODES`].
+pub const GUEST_MODE: &str = "clustermesh.io/mode";
+/// The keys of the chart's ConfigMap for the modes that keep another CNI plugin.
+pub const GUEST_MODES: [&str; 2] = ["chaining", "connectors"];
 /// Label of the nodes whose WireGuard device runs in user space, and so needs a pod.
 pub const USERSPACE_LABEL: &str = "clustermesh.io/userspace-wireguard";
 /// Label in the mesh of nodes that Kubernetes has.

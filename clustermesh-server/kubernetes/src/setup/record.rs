@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_kubernetes_admin::cluster::{self, SERVER_LABEL, Said as _, earlier_cluster};
+use clustermesh_kubernetes_admin::cluster::{
+    self, CONFIG, GUEST_MODE, GUEST_MODES, SERVER_LABEL, Said as _, earlier_cluster,
+};
 use ipnetwork::IpNetwork;
-use k8s_openapi::api::core::v1::Node;
-use kube::api::ListParams;
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
+use serde_json::json;
 
 use super::ServerArgs;
 
@@ -84,7 +87,26 @@ pub(super) async fn write(client: &Client, args: &ServerArgs, node: &Node) -> Re
         args.replicas.to_string(),
     ];
     let data: Vec<(&str, String)> = KEYS.into_iter().zip(values).collect();
-    cluster::publish(client, &args.namespace, "clustermesh-record", &data).await
+    cluster::publish(client, &args.namespace, "clustermesh-record", &data).await?;
+    write_mode(client, &args.namespace, node).await
+}
+
+/// Without this annotation, a later `install` would take our other marks on the Nodes for a sign that we were their CNI plugin.
+async fn write_mode(client: &Client, namespace: &str, node: &Node) -> Result<()> {
+    let maps = Api::<ConfigMap>::namespaced(client.clone(), namespace);
+    let config = maps.get_opt(CONFIG).await.said()?;
+    let data = config.and_then(|config| config.data).unwrap_or_default();
+    let is_on = |mode: &&str| data.get(*mode).is_some_and(|value| value == "true");
+    let mode = GUEST_MODES.into_iter().find(is_on);
+    if node.annotations().get(GUEST_MODE).map(String::as_str) != mode {
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {GUEST_MODE: mode}}}));
+        Api::<Node>::all(client.clone())
+            .patch(&node.name_any(), &PatchParams::default(), &patch)
+            .await
+            .said()
+            .with_context(|| format!("cannot annotate node {}", node.name_any()))?;
+    }
+    Ok(())
 }
 
 /// Refuses another name or id on whichever node this pod is, before anything is changed.

@@ -15,7 +15,7 @@ use super::{
     Plan, Survey, conditions, has_cloud_addresses, has_flannel_of_k3s, has_version, parse_cidrs,
     taints, takes_agent,
 };
-use crate::cluster::{internal_addresses, pod_cidrs};
+use crate::cluster::{GUEST_MODE, internal_addresses, pod_cidrs};
 use crate::install::{GUIDE, first_names};
 
 const CHAINING: &str = "cni.chaining";
@@ -43,7 +43,8 @@ const AUTO_MODE: (&str, &str) = ("eks.amazonaws.com/compute-type", "auto");
 /// Beginnings of the provider IDs that distributions set on any machine.
 const NO_PROVIDERS: [&str; 3] = ["k3s:", "kind:", "rke2:"];
 /// Words in a Node's annotations, conditions and taints that a CNI plugin leaves.
-const TRACES: [&str; 5] = ["calico", "cilium", "flannel", "weave", "clustermesh"];
+const TRACES: [&str; 5] = ["calico", "cilium", "flannel", "weave", OUR_TRACE];
+const OUR_TRACE: &str = "clustermesh";
 /// No CIDR block of a VPC has a shorter prefix.
 const VPC_BITS: u8 = 16;
 /// The server takes 64 ranges, and one is the pod CIDR.
@@ -81,7 +82,9 @@ pub(super) fn choose(survey: &Survey, plan: &mut Plan) -> Result<Vec<IpNetwork>>
     }
     let (name, source) = match found {
         Some(found) => found,
-        None if asked.is_some() => ("the present plugin", Source::Unknown),
+        None if asked.is_some() || earlier_mode(survey) == Some("chaining") => {
+            ("the present plugin", Source::Unknown)
+        }
         None => {
             check_no_plugin(survey, plan)?;
             return without_chaining(plan);
@@ -397,19 +400,18 @@ fn check_no_plugin(survey: &Survey, plan: &mut Plan) -> Result<()> {
             set.name_any()
         );
     }
-    let former = TRACES
-        .into_iter()
-        .find(|word| survey.nodes.iter().any(|node| has_trace(node, word)));
+    let is_trace = |word: &&str| {
+        (*word != OUR_TRACE || earlier_mode(survey).is_none())
+            && survey.nodes.iter().any(|node| has_trace(node, word))
+    };
+    let former = TRACES.into_iter().find(is_trace);
     let has_configuration = survey.nodes.iter().any(is_ready);
     ensure!(
         former.is_some() || !has_configuration || survey.pods.is_empty(),
         "its pods have a network by a CNI plugin that this command does not know. {remedy}"
     );
     // A provider's plugin may be part of the machine, and then runs without any pod.
-    let is_ours = survey
-        .nodes
-        .iter()
-        .any(|node| has_trace(node, "clustermesh"));
+    let is_ours = is_trace(&OUR_TRACE);
     let mut rented = survey.nodes.iter().filter(|node| has_provider(node));
     if let Some(node) = rented.find(|node| !is_ours && is_ready(node)) {
         bail!(
@@ -417,7 +419,7 @@ fn check_no_plugin(survey: &Survey, plan: &mut Plan) -> Result<()> {
             node.name_any()
         );
     }
-    if former.map_or(has_configuration, |name| name != "clustermesh") {
+    if former.map_or(has_configuration, |name| name != OUR_TRACE) {
         plan.notes.push(format!(
             "{} has left traces on the nodes. Agents put its CNI configuration aside, and the controller clears NetworkUnavailable. \
              Restart older pods; a reboot of their nodes also removes that plugin's devices and rules",
@@ -425,6 +427,12 @@ fn check_no_plugin(survey: &Survey, plan: &mut Plan) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+/// The mode in which an earlier installation has kept the CNI plugin that the nodes still have.
+fn earlier_mode(survey: &Survey) -> Option<&str> {
+    let mut ready = survey.nodes.iter().filter(|node| is_ready(node));
+    ready.find_map(|node| node.annotations().get(GUEST_MODE).map(String::as_str))
 }
 
 fn has_provider(node: &Node) -> bool {

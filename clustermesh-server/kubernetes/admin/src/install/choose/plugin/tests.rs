@@ -170,6 +170,23 @@ fn no_choice_and_no_advice_replaces_a_providers_plugin() {
 }
 
 #[test]
+fn an_earlier_installation_behind_a_plugin_never_makes_us_the_plugin() {
+    let after = |annotations: Value| {
+        let mut found = cluster("10.1.0.0/24", &[], "", &["10.1.0.5"]);
+        found.nodes[0].metadata.annotations = from_value(annotations).unwrap();
+        found.nodes[0].status.as_mut().unwrap().conditions =
+            from_value(json!([{"type": "Ready", "status": "True"}])).unwrap();
+        found
+    };
+    let own = after(json!({"clustermesh.io/server-generation": "1"}));
+    assert!(notes(&own).contains("becomes the cluster's CNI plugin"));
+    let chained = after(json!({"clustermesh.io/mode": "chaining"}));
+    assert_eq!(values(&chained)["cni"]["chaining"], true);
+    let connectors = after(json!({"clustermesh.io/mode": "connectors"}));
+    assert_refused(&connectors, &json!({}), "does not know");
+}
+
+#[test]
 fn values_that_setup_would_refuse_are_refused() {
     let (none, chained) = (json!({}), json!({"cni": {"chaining": true}}));
     let networks = |text: &str| json!({"cluster": {"podNetworks": text}});
