@@ -287,7 +287,14 @@ async fn lead(
         let namespace = args.namespace.clone();
         let _ = changes.try_send(Box::new(move |objects| objects.use_connectors(namespace)));
     }
-    crate::installation::follow(client, &args.namespace, &changes, &mut tasks).await;
+    let served = if args.replace_kube_proxy {
+        Served::Every
+    } else {
+        args.services
+    };
+    let mut writer = Writer::new(store.clone(), args.cluster.clone(), served, metrics);
+    let written = writer.is_installing();
+    crate::installation::follow(client, &args.namespace, &changes, written, &mut tasks).await?;
     let settings = args.fabric.clone();
     let _ = changes.try_send(Box::new(move |objects| objects.set_fabric(settings)));
     let is_read = |kind: &ApiKind| args.tracing_policies || !custom::is_tracing_policy(kind);
@@ -321,16 +328,10 @@ async fn lead(
         let see = move |objects: &mut Objects, seen| objects.see_fabric(kind, seen);
         watch_kind(&mut tasks, client, &changes, kind.resource(), true, see);
     }
-    let served = if args.replace_kube_proxy {
-        Served::Every
-    } else {
-        args.services
-    };
     tasks.spawn(
         "service-events",
-        crate::service_events::follow(store.clone(), changes.clone()),
+        crate::service_events::follow(store, changes.clone()),
     );
-    let mut writer = Writer::new(store, args.cluster.clone(), served, metrics);
     tasks.spawn("events", events::tell(client.clone(), writer.notes()));
     if args.connectors {
         tasks.spawn("fronts", write_fronts(client.clone(), writer.fronts()));

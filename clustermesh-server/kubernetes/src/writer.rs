@@ -77,6 +77,7 @@ pub struct Writer {
     validities: watch::Sender<BTreeSet<Validity>>,
     secrets: watch::Sender<BTreeSet<(String, String)>>,
     fronts: watch::Sender<BTreeSet<Front>>,
+    is_installing: watch::Sender<Option<bool>>,
 }
 
 /// Objects that the server refuses, and why.
@@ -115,6 +116,7 @@ impl Writer {
             validities: watch::Sender::default(),
             secrets: watch::Sender::default(),
             fronts: watch::Sender::default(),
+            is_installing: watch::Sender::default(),
         }
     }
 
@@ -140,6 +142,12 @@ impl Writer {
     #[must_use]
     pub fn fronts(&self) -> watch::Receiver<BTreeSet<Front>> {
         self.fronts.subscribe()
+    }
+
+    /// Whether the last write was part of an installation. `None` before the first complete one.
+    #[must_use]
+    pub fn is_installing(&self) -> watch::Receiver<Option<bool>> {
+        self.is_installing.subscribe()
     }
 
     /// Namespaces and names of the Secrets that have the passwords of BGP neighbors.
@@ -185,6 +193,8 @@ impl Writer {
             }
             if self.objects.is_complete() {
                 drop(ready.take());
+                self.is_installing
+                    .send_replace(Some(self.objects.is_installing()));
             }
         }
     }

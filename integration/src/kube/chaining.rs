@@ -1,5 +1,6 @@
 //! With `CHAINING=1`, cluster A has a network of its own before the product comes: `ptp`, `host-local` and routes.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -12,7 +13,7 @@ use super::cluster::KubeCluster;
 use super::images::TRAFFIC;
 use super::manifests::{NAMESPACE, PORT};
 use super::requests::{PRODUCT_NAMESPACE, REQUESTS, ask_until, service_address};
-use super::{Scene, family};
+use super::{Scene, family, install};
 use crate::demo::Measured;
 use crate::lab::host::{command_in, ip_batch, run};
 use crate::lab::pod::conflist::PLUGINS;
@@ -20,7 +21,7 @@ use crate::lab::process::Process;
 use crate::scenario::until;
 
 /// Rows that only such a lab has.
-const OWN_ROWS: &[&str] = &["first-plugin", "adopted", "unchained"];
+const OWN_ROWS: &[&str] = &["first-plugin", "adopted", "rechained", "unchained"];
 /// Rows about features that a chained cluster lacks, or leaves to its first plugin. The last two expect nodes without a network.
 const OTHER_ROWS: &[&str] = &[
     "connectivity-faults",
@@ -64,7 +65,7 @@ kind: Pod
 metadata: {{namespace: {NAMESPACE}, name: held-{index}, labels: {{app: held-{index}}}}}
 spec:
   nodeName: {node}
-  containers: [{{name: held, image: "{TRAFFIC}", args: [serve, --name, held, --tcp, "{PORT}"]}}]
+  containers: [{{name: held, image: "{TRAFFIC}", args: [serve, --name, held, --tcp, "{PORT}", --udp, "{PORT}"]}}]
 "#
         );
     }
@@ -124,7 +125,6 @@ pub(super) async fn give_first_plugin(scene: &Scene) -> Result<()> {
 pub(super) async fn first_plugin(scene: &mut Scene) -> Result<Measured> {
     give_first_plugin(scene).await?;
     let a = &scene.clusters[0];
-    let roots = a.roots()?;
     a.apply("held", &held(a)).await?;
     a.wait(&format!(
         "wait --for=condition=Ready pods --all --namespace={NAMESPACE}"
@@ -133,15 +133,8 @@ pub(super) async fn first_plugin(scene: &mut Scene) -> Result<Measured> {
     let address = service_address(a, "held").await?;
     ask_until(a, "held-0", &address, |report| report["ok"] == REQUESTS).await?;
 
-    let mut stream = Command::new("nsenter");
-    stream.arg(format!(
-        "--net={}",
-        netns_of(&roots[0], "held-0")?.display()
-    ));
-    stream.arg(scene.tools.binaries.join("clustermesh-lab-traffic"));
-    stream
-        .args(["stream", "--every-ms", "50", "--to", &address])
-        .kill_on_drop(true);
+    let mut stream = traffic_of_held(scene)?;
+    stream.args(["stream", "--every-ms", "50", "--to", &address]);
     let log = a.folder().join("held.log");
     let stream = Process::start_ready("the connection of before", &mut stream, &log).await?;
     let nodes = states(scene).await?;
@@ -149,6 +142,17 @@ pub(super) async fn first_plugin(scene: &mut Scene) -> Result<Measured> {
     Ok(Measured::statement(
         "a connection through kube-proxy to the other node stays open".to_owned(),
     ))
+}
+
+/// The lab's traffic program in the network namespace of the pod `held-0`.
+fn traffic_of_held(scene: &Scene) -> Result<Command> {
+    let netns = netns_of(&scene.clusters[0].roots()?[0], "held-0")?;
+    let mut command = Command::new("nsenter");
+    command
+        .arg(format!("--net={}", netns.display()))
+        .arg(scene.tools.binaries.join("clustermesh-lab-traffic"))
+        .kill_on_drop(true);
+    Ok(command)
 }
 
 /// The network namespace of a pod, by containerd's own record.
@@ -212,10 +216,41 @@ pub(super) async fn adopted(scene: &mut Scene) -> Result<Measured> {
     ))
 }
 
+pub(super) async fn rechained(scene: &mut Scene) -> Result<Measured> {
+    let (a, tools) = (&scene.clusters[0], &scene.tools);
+    let policy = format!(
+        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{namespace: {NAMESPACE}, name: held}}\n\
+         spec: {{podSelector: {{matchLabels: {{app: held-1}}}}, ingress: [{{from: [{{podSelector: {{matchLabels: {{app: held-0}}}}}}]}}]}}\n"
+    );
+    a.apply("held-policy", &policy).await?;
+    let ip = format!("get pod held-1 --namespace={NAMESPACE} --output=jsonpath={{.status.podIP}}");
+    let address = SocketAddr::new(a.kubectl(&ip).await?.parse()?, PORT).to_string();
+    let is_denied = |report: &serde_json::Value| report["ok"] == 0;
+    ask_until(a, "deployment/client", &address, is_denied).await?;
+    install::json(tools, a, "uninstall").await?;
+
+    let mut command = traffic_of_held(scene)?;
+    command.args(["udp", "--every-ms", "20", "--to", &address]);
+    let log = a.folder().join("rechained.log");
+    let datagrams = Process::start_ready("the datagrams", &mut command, &log).await?;
+    let begun = Instant::now();
+    install::json(tools, a, "install").await?;
+    ask_until(a, "deployment/client", &address, is_denied).await?;
+    let took = begun.elapsed().as_secs_f64();
+    let report = datagrams.finish().await?;
+    ensure!(report["lost"] == 0, "the allowed datagrams: {report}");
+    a.kubectl(&format!(
+        "delete networkpolicy held --namespace={NAMESPACE}"
+    ))
+    .await?;
+    let text = format!("{} datagrams in {took:.0} s", report["received"]);
+    Ok(Measured::new(took, "s until the policy holds again", text))
+}
+
 pub(super) async fn unchained(scene: &mut Scene) -> Result<Measured> {
     let before = scene.before_chaining.take().context("no first plugin")?;
     let (a, begun) = (&scene.clusters[0], Instant::now());
-    let mut uninstall = super::install::cli(&scene.tools, a);
+    let mut uninstall = install::cli(&scene.tools, a);
     run(uninstall.args(["uninstall"])).await?;
     let took = begun.elapsed().as_secs_f64();
     let after = states(scene).await?;

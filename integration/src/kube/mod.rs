@@ -278,6 +278,10 @@ const ROWS: &[(&str, &str)] = &[
         "one of B's nodes loses its power: its pods leave the Service",
     ),
     (
+        "rechained",
+        "Clustermesh is removed from A and installed again over its data: a policy's allowed packets all arrive",
+    ),
+    (
         "unchained",
         "Clustermesh is removed from A: its nodes are as before, and no connection has broken",
     ),
@@ -438,6 +442,7 @@ impl Scene {
             "up" => rows::up(self).await,
             "first-plugin" => chaining::first_plugin(self).await,
             "adopted" => chaining::adopted(self).await,
+            "rechained" => chaining::rechained(self).await,
             "unchained" => chaining::unchained(self).await,
             "install" => rows::install(self).await,
             "enrolment" => enrolment::refused(self).await,

@@ -23,6 +23,7 @@ use tracing::{info, warn};
 
 use super::enrolment::{AskingArgs, Pod};
 use super::{chaining, path_value, replace, section, wait};
+use crate::installation;
 use plugin::install_plugin;
 pub use plugin::{RemoveArgs, remove_cni};
 
@@ -40,6 +41,8 @@ const PLATFORM: [&str; 2] = ["kubernetes.io/arch", "kubernetes.io/os"];
 const AGENT: &str = "clustermesh-node";
 const FACTS: &str = "node.json";
 const PODS: &str = "endpoints.json";
+/// The name that `clean-node` gives to the agent's configuration.
+pub(super) const UNINSTALLED: &str = "uninstalled.toml";
 
 /// Arguments of `setup node`.
 #[derive(Clone, Debug, clap::Args)]
@@ -181,9 +184,25 @@ async fn configure(client: &Client, args: &NodeArgs, path: &Path, is_known: bool
     }
     let mut table = configuration(args, settings(&args.settings)?, endpoints, &node)?;
     apply_defaults(&mut table)?;
+    if !is_known && chaining::is_on(&table) {
+        wait("the controller", || async {
+            let admits = installation::admits_agents(client, &args.namespace).await?;
+            Ok(admits.then_some(()))
+        })
+        .await?;
+    }
+    let uninstalled = args.state_dir.join(UNINSTALLED);
+    let was_uninstalled = !path.exists() && uninstalled.exists();
+    let earlier_path = if was_uninstalled { &uninstalled } else { path };
+    let earlier = settings(earlier_path)?;
+    // Only pods of our own plugin need the earlier state, which gives them their network back. Those of another plugin are adopted
+    // again, after the agent has learnt the other nodes' pods.
+    if was_uninstalled && (chaining::is_on(&earlier) || chaining::is_on(&table)) {
+        run_agent(earlier_path, "cleanup").await?;
+    }
     // Not before the server is there: until the agent has spoken to it, pods have no network.
-    if was_renamed(args, &settings(path)?) {
-        forget(args, path).await?;
+    if was_renamed(args, &earlier) {
+        forget(args, earlier_path).await?;
     }
     replace(path, table.to_string().as_bytes(), 0o600)
 }
@@ -203,7 +222,7 @@ async fn forget(args: &NodeArgs, path: &Path) -> Result<()> {
     info!(
         "the cluster has another name or number than before; pods of this node have no network for some seconds"
     );
-    remove_programs(path).await?;
+    run_agent(path, "uninstall").await?;
     for entry in std::fs::read_dir(&args.state_dir)? {
         let path = entry?.path();
         let is_state = path.extension().is_some_and(|suffix| suffix == "json");
@@ -214,14 +233,15 @@ async fn forget(args: &NodeArgs, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Removes what the agent with the configuration at `path` has left in the kernel.
-pub(super) async fn remove_programs(path: &Path) -> Result<()> {
-    let uninstall = Command::new(AGENT)
+/// Runs `uninstall` or `cleanup` of the agent with the configuration at `path`.
+pub(super) async fn run_agent(path: &Path, command: &str) -> Result<()> {
+    let outcome = Command::new(AGENT)
         .arg("--config")
         .arg(path)
-        .arg("uninstall")
-        .output();
-    let outcome = uninstall.await.context("cannot start clustermesh-node")?;
+        .arg(command)
+        .output()
+        .await
+        .context("cannot start clustermesh-node")?;
     ensure!(
         outcome.status.success(),
         "cannot remove the last agent's programs: {}",

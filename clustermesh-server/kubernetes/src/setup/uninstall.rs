@@ -1,10 +1,10 @@
-//! The pods of the Helm value `uninstall`, which clean the nodes where no command can.
+//! The pods that clean the nodes, for `clustermesh uninstall` and for the Helm value `uninstall`.
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 
-use super::node::{RemoveArgs, mount_bpffs, remove_cni, remove_programs};
+use super::node::{RemoveArgs, UNINSTALLED, mount_bpffs, remove_cni, run_agent};
 
 /// Arguments of `clean-node`.
 #[derive(Clone, Debug, clap::Args)]
@@ -33,5 +33,8 @@ pub async fn clean_node(args: &CleanArgs) -> Result<()> {
         return Ok(());
     }
     mount_bpffs(&args.bpffs)?;
-    remove_programs(&args.config).await
+    run_agent(&args.config, "uninstall").await?;
+    // A later installation must not start the agent with these settings.
+    std::fs::rename(&args.config, args.config.with_file_name(UNINSTALLED))
+        .with_context(|| format!("cannot rename {}", args.config.display()))
 }

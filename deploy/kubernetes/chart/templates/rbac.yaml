@@ -257,6 +257,12 @@ rules:
     resources: [configmaps]
     resourceNames: [clustermesh-ca, clustermesh-config]
     verbs: [get]
+  {{- if .Values.cni.chaining }}
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [clustermesh-config]
+    verbs: [patch]
+  {{- end }}
   {{- if .Values.entryPoint.type }}
   # It adds and removes the UDP port.
   - apiGroups: [""]
@@ -311,6 +317,12 @@ rules:
     resources: [configmaps]
     resourceNames: [clustermesh-ca]
     verbs: [get]
+  {{- if .Values.cni.chaining }}
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [clustermesh-config]
+    verbs: [get]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

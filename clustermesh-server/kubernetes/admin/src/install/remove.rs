@@ -262,14 +262,10 @@ fn cleanup_pod(agent: &Value) -> Option<Value> {
         mount["name"] != "cni-conf" && volumes.iter().any(|volume| volume["name"] == mount["name"])
     });
     mounts.push(json!({"name": "cni-conf", "mountPath": "/host/etc/cni/net.d"}));
-    let container = |name: &str, command: Vec<Value>| {
-        json!({
-            "name": name, "command": command, "image": own["image"], "imagePullPolicy": own["imagePullPolicy"],
-            "securityContext": {"privileged": true}, "volumeMounts": mounts,
-        })
-    };
-    let mut uninstall = list(&own["command"]);
-    uninstall.push("uninstall".into());
+    let container = json!({
+        "name": "uninstall", "command": ["clustermesh-kubernetes", "clean-node"], "image": own["image"],
+        "imagePullPolicy": own["imagePullPolicy"], "securityContext": {"privileged": true}, "volumeMounts": mounts,
+    });
     let name = agent["metadata"]["name"].as_str()?.replace(NODE, CLEANUP);
     let this_node = json!({"key": "metadata.name", "operator": "In", "values": [spec["nodeName"]]});
     let users = json!({"key": NAME_LABEL, "operator": "In", "values": USERS});
@@ -285,8 +281,7 @@ fn cleanup_pod(agent: &Value) -> Option<Value> {
                     {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchExpressions": [users]}},
                 ]},
             },
-            "initContainers": [container("remove-cni", vec!["clustermesh-kubernetes".into(), "remove-cni".into()])],
-            "containers": [container("uninstall", uninstall)],
+            "containers": [container],
         },
     }))
 }

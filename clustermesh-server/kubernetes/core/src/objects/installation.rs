@@ -6,9 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use clustermesh_api::manifest::{
-    KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_NODE, KIND_WORKLOAD, Manifest,
-};
+use clustermesh_api::manifest::{KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_NODE, Manifest};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
@@ -18,14 +16,12 @@ use crate::translate::{self, LeftOut};
 
 const POLICY: &str = "clustermesh-installation";
 
-/// A first installation that has not ended.
+/// An installation that has not ended.
 #[derive(Debug)]
 pub(super) struct Installation {
     pod_ranges: Vec<IpNetwork>,
     /// The last comparison with the store found an agent on every node that has pods.
     has_all_agents: bool,
-    /// An earlier controller may have ended it.
-    may_have_ended: bool,
 }
 
 fn key() -> Key {
@@ -43,12 +39,17 @@ pub(super) fn order(manifests: &mut [(Key, Bytes)]) {
 
 impl Objects {
     /// Pods with addresses in these ranges may be running, and may not be adopted yet.
-    pub fn begin_installation(&mut self, pod_ranges: Vec<IpNetwork>, may_have_ended: bool) {
+    pub fn begin_installation(&mut self, pod_ranges: Vec<IpNetwork>) {
         self.installation = Some(Installation {
             pod_ranges,
             has_all_agents: false,
-            may_have_ended,
         });
+    }
+
+    /// Whether unadopted pods are still admitted.
+    #[must_use]
+    pub fn is_installing(&self) -> bool {
+        self.installation.is_some()
     }
 
     /// Some nodes never get an agent, so the controller also calls this after a time limit.
@@ -71,11 +72,7 @@ impl Objects {
             .values()
             .filter_map(|pod| pod.spec.node.as_ref())
             .all(has_agent);
-        // A controller that starts after the end finds the pods in the store, and the policy gone. So does the first one after an uninstall.
-        let has_ended = installation.may_have_ended
-            && !stored.contains_key(&key())
-            && stored.keys().any(|key| key.kind == KIND_WORKLOAD);
-        if (std::mem::replace(&mut installation.has_all_agents, has_all) || has_ended) && has_all {
+        if std::mem::replace(&mut installation.has_all_agents, has_all) && has_all {
             self.installation = None;
         }
         self.changed.insert(key());
@@ -136,7 +133,7 @@ mod tests {
     fn unadopted_pods_are_admitted_until_their_nodes_have_agents_and_never_again() {
         let installing = || {
             let mut objects = settled();
-            objects.begin_installation(vec!["10.1.0.0/16".parse().unwrap()], false);
+            objects.begin_installation(vec!["10.1.0.0/16".parse().unwrap()]);
             let pod = json!({"metadata": {"namespace": "shop", "name": "late"}, "spec": {"nodeName": "slow", "containers": []}});
             objects.see(Seen::Changed(from_value::<Pod>(pod).unwrap()));
             assert!(!has_policy(&mut objects, &[]), "nothing could drop packets");
@@ -154,12 +151,8 @@ mod tests {
         ] {
             assert_eq!(has_policy(&mut objects, agents), expected, "{agents:?}");
         }
-        objects.begin_installation(vec!["10.1.0.0/16".parse().unwrap()], true);
-        assert!(
-            !has_policy(&mut objects, &["n1", "slow"]),
-            "after a restart"
-        );
-        objects.begin_installation(vec!["10.1.0.0/16".parse().unwrap()], false);
+        assert!(!objects.is_installing());
+        objects.begin_installation(vec!["10.1.0.0/16".parse().unwrap()]);
         assert!(
             has_policy(&mut objects, &["n1", "slow"]),
             "over a kept store"
