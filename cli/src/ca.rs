@@ -1,4 +1,4 @@
-//! `ca`: shows who depends on the cluster's CA, replaces it, and revokes a peer or a user. The servers do the work, and this watches them.
+//! `ca`: shows who depends on the cluster's CA, replaces it, and revokes its holders. The servers do the work, and this watches them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,6 +55,9 @@ enum CaCommand {
         /// Only the certificate with this serial number, and its renewals
         #[arg(long, value_name = "HEX", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         serial: Option<String>,
+        /// Let a revoked user of Kubernetes get certificates again
+        #[arg(long, conflicts_with = "serial")]
+        undo: bool,
     },
 }
 
@@ -79,9 +82,23 @@ pub async fn run(global: &GlobalArgs, args: CaArgs) -> Result<()> {
                 Output::Json => output::json(&json!({"action": action})),
             }
         }
-        CaCommand::Revoke { kind, name, serial } => {
+        CaCommand::Revoke {
+            kind,
+            name,
+            serial,
+            undo,
+        } => {
             let serial = serial.unwrap_or_default();
-            revoke(global, RevokeHolderRequest { kind, name, serial }).await
+            revoke(
+                global,
+                RevokeHolderRequest {
+                    kind,
+                    name,
+                    serial,
+                    undo,
+                },
+            )
+            .await
         }
     }
 }
@@ -185,16 +202,20 @@ async fn poll(global: &GlobalArgs, client: &mut Client) -> Result<CaStatus> {
 
 async fn revoke(global: &GlobalArgs, request: RevokeHolderRequest) -> Result<()> {
     let (client, name, begun) = (connect(global).await?, request.name.clone(), Instant::now());
-    let kind = request.kind.clone();
+    let (kind, undo) = (request.kind.clone(), request.undo);
     let RevokeHolderResponse { serials, ended } = client.revoke_holder(request).await?;
-    if kind == "user"
-        && global
-            .access
-            .as_ref()
-            .is_some_and(|access| access.get().is_some())
-    {
+    if undo {
+        return match global.output {
+            Output::Table => output::print(&format!(
+                "user {name} may get certificates again
+"
+            )),
+            Output::Json => output::json(&json!({kind: name, "action": "admitted"})),
+        };
+    }
+    if kind == "user" && global.access.is_some() {
         output::note(
-            "warning: Kubernetes gives this user a new certificate for as long as RBAC allows it; remove the binding or the group's membership",
+            "the servers cannot tell a mistyped name; `clustermesh history` shows the names that Kubernetes has given",
         );
     }
     output::note("waiting until all replicas have stored the revocation");

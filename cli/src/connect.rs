@@ -211,12 +211,13 @@ fn remedy(global: &GlobalArgs, error: &ClientError) -> Option<String> {
 fn remedy_on_kubernetes(access: &Access, error: &ClientError) -> Option<String> {
     if error.is_denied() {
         let missing = access.missing_permission()?;
-        let may = if access.is_responder() {
-            "read, evacuate and drill"
+        return Some(if access.is_responder() {
+            format!("you may only read, evacuate and drill, because {missing}")
         } else {
-            "read"
-        };
-        return Some(format!("you may only {may}, because {missing}"));
+            format!(
+                "you may only read, because {missing}. To evacuate and drill, clustermesh-responder is enough"
+            )
+        });
     }
     let flags = access.installation().flags();
     error

@@ -213,7 +213,7 @@ async fn revoke(cluster: &Installation, peer: &str) -> Result<()> {
     let request = RevokeHolderRequest {
         kind: "peer".to_owned(),
         name: peer.to_owned(),
-        serial: String::new(),
+        ..RevokeHolderRequest::default()
     };
     let revoked = async {
         match client_of(cluster).await?.revoke_holder(request).await {

@@ -108,6 +108,9 @@ fn of_orders([old, new]: [Orders; 2]) -> Option<Described> {
     let revoked = revoked.find(|(name, time)| old.revoked_before.get(*name) != Some(time));
     let (name, action) = match (revoked, &rotations) {
         (Some((name, _)), _) => (name.clone(), "revoked"),
+        _ if let Some(name) = old.refused_users.difference(&new.refused_users).next() => {
+            (format!("user/{name}"), "admitted again")
+        }
         _ if new.crls.len() > old.crls.len() => ("a certificate".to_owned(), "revoked"),
         (None, [old, new]) if old == new => return None,
         (None, [_, None]) => ("ca".to_owned(), "rotation ended"),

@@ -134,6 +134,9 @@ pub struct Orders {
     pub unlisted: BTreeSet<String>,
     /// By peer, and by `user/NAME`: certificates issued before this second are revoked, also those that no server has seen.
     pub revoked_before: BTreeMap<String, i64>,
+    /// Revoked users of Kubernetes. RBAC may still allow them new certificates, for example through a group.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub refused_users: BTreeSet<String>,
     /// CAs from before a forced rotation. Enrolment takes no VM back whose last certificate is theirs.
     pub barred: BTreeSet<String>,
 }
@@ -212,7 +215,7 @@ pub(crate) fn revocable_keys(reader: &dyn Reader) -> impl Iterator<Item = (Strin
         })
 }
 
-/// The key of a peer or a user in [`Orders::revoked_before`].
+/// The key of a holder in [`Orders::revoked_before`].
 #[must_use]
 pub fn revocation_key(kind: Kind, name: &str) -> String {
     match kind {

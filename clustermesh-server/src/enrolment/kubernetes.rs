@@ -48,6 +48,10 @@ pub enum Refusal {
     OtherNode { found: String, wanted: String },
     #[error("the token is not bound to the pod {0}; a connector joins under its pod's name")]
     OtherPod(String),
+    #[error(
+        "user {0} is revoked; another operator can run `clustermesh ca revoke user --undo` with that name"
+    )]
+    RevokedUser(String),
 }
 
 /// The rights of a pod.

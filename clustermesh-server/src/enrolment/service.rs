@@ -128,7 +128,14 @@ impl EnrolmentService {
                 "this server takes no tokens of pods; add [enrolment.kubernetes] to its configuration",
             ));
         };
-        let granted = kubernetes.check(token, &node).await.map_err(|refusal| {
+        let granted = kubernetes.check(token, &node).await;
+        let granted = granted.and_then(|granted| match granted {
+            Granted::User(.., name) if self.shared.trust.refuses_user(&name) => {
+                Err(Refusal::RevokedUser(name))
+            }
+            granted => Ok(granted),
+        });
+        let granted = granted.map_err(|refusal| {
             let status = match refusal {
                 Refusal::NoAnswer(_) => Status::unavailable(refusal.to_string()),
                 _ => Status::permission_denied(refusal.to_string()),

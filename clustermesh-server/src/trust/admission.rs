@@ -163,6 +163,12 @@ impl Trust {
         keys.find(|known| known.key_id == certificate.key_id)
     }
 
+    /// Whether this user of Kubernetes is revoked.
+    #[must_use]
+    pub fn refuses_user(&self, name: &str) -> bool {
+        self.read(orders).refused_users.contains(name)
+    }
+
     /// Refuses a certificate from before its revocation, which no list names if no server had seen it.
     ///
     /// # Errors
@@ -180,6 +186,9 @@ impl Trust {
             ),
             Kind::Server => return Ok(()),
         };
+        if kind == Kind::User && self.refuses_user(name) {
+            return Err(format!("user {name} is revoked"));
+        }
         match self
             .read(orders)
             .revoked_before

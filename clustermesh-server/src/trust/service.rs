@@ -9,8 +9,8 @@ use clustermesh_core::auth::Access;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::enrolment::machine;
 use clustermesh_mesh::trust::{
-    Holder, Kind, Skip, Stage, holders, keys_of, keys_of_user, orders, plan_revocation,
-    revocation_key,
+    Holder, Kind, Skip, Stage, holders, keys_of, keys_of_user, orders, plan_orders,
+    plan_revocation, revocation_key,
 };
 use clustermesh_mesh::user_grants::plan_end_grants;
 use clustermesh_process::tls::Expiry;
@@ -31,6 +31,8 @@ use crate::mesh::reader::LiveReader;
 
 /// Letters of a CA's hash that people see.
 const ID_LETTERS: usize = 12;
+/// Each change of a peer's key adds a revocation list, which every member must store.
+const REVOKED_MAX: usize = 1_000;
 
 pub(super) struct TrustService {
     pub trust: Arc<Trust>,
@@ -218,6 +220,12 @@ impl trust_server::Trust for TrustService {
         trust
             .check_not_revoked(held)
             .map_err(Status::permission_denied)?;
+        if trust.roster().revoked.len() >= REVOKED_MAX {
+            trust.controllers.count_failure("ca-records");
+            return Err(Status::resource_exhausted(format!(
+                "this cluster's CA has revoked {REVOKED_MAX} certificates, so no peer can change its key; run `clustermesh ca rotate` there"
+            )));
+        }
         let wanted = clustermesh_ca::Request::from_der(&request.get_ref().signing_request)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         if public_key_of(&held.der).as_deref() != Some(wanted.public_key()) {
@@ -304,7 +312,12 @@ impl trust_server::Trust for TrustService {
         let by = self.permit(&request, Access::Write).await?;
         let trust = &self.trust;
         let own_name = Caller::of(&request)?.user_name();
-        let RevokeHolderRequest { kind, name, serial } = request.into_inner();
+        let RevokeHolderRequest {
+            kind,
+            name,
+            serial,
+            undo,
+        } = request.into_inner();
         let kind = [Kind::Peer, Kind::User, Kind::Node]
             .into_iter()
             .find(|known| known.as_str() == kind);
@@ -324,8 +337,21 @@ impl trust_server::Trust for TrustService {
                 )));
             }
         }
-        // The servers record no certificates of Kubernetes' users, so their tokens may be all that is known of them.
+        // The servers record no certificates of Kubernetes' users, so any name may be one of them.
         let is_whole_user = kind == Kind::User && serial.is_empty();
+        let refuses_user = is_whole_user && trust.is_on_kubernetes();
+        if undo {
+            if !refuses_user || !trust.read(orders).refused_users.contains(&name) {
+                return Err(failed(format!(
+                    "{name} is no revoked user of Kubernetes; any other holder returns with a new certificate"
+                )));
+            }
+            commit(&self.planner.by(by), move |reader, _| {
+                plan_orders(reader, |orders| _ = orders.refused_users.remove(&name))
+            })
+            .await?;
+            return Ok(Response::new(RevokeHolderResponse::default()));
+        }
         if is_whole_user && own_name.as_ref() == Some(&name) {
             return Err(failed(format!(
                 "your own certificate is of user {name}, so this would lock you out; use another operator's certificate, or --serial"
@@ -351,14 +377,15 @@ impl trust_server::Trust for TrustService {
                 "peer {name} has its certificate from the shared CA; add that CA's revocation list to its ca.crt"
             )));
         }
-        let is_known = (is_peer && serial.is_empty() && roster.peers.contains(&name))
+        let is_known = refuses_user
+            || (is_peer && serial.is_empty() && roster.peers.contains(&name))
             || (is_whole_user
                 && !trust
                     .read(|reader| plan_end_grants(reader, &name).result)
                     .is_empty());
         if serials.is_empty() && !is_known {
             return Err(Status::not_found(format!(
-                "no such certificate of {} {name} is known; `clustermesh ca status -o json` lists them, and `clustermesh history` names the users of Kubernetes",
+                "no such certificate of {} {name} is known; `clustermesh ca status -o json` lists them",
                 kind.as_str()
             )));
         }
@@ -374,6 +401,9 @@ impl trust_server::Trust for TrustService {
         commit(&planner, move |reader, now_ms| {
             plan_revocation(reader, &revoked, |orders| {
                 orders.crls += &crls;
+                if refuses_user {
+                    orders.refused_users.insert(name.clone());
+                }
                 if serial.is_empty() {
                     orders
                         .revoked_before

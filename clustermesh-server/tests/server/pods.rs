@@ -4,6 +4,7 @@ use bytes::Bytes;
 use clustermesh_client::enrolment::enrol;
 use clustermesh_process::identity::is_machine;
 use clustermesh_process::{CertificateSubject, Organisation, ServerTls};
+use clustermesh_rpc::v1::RevokeHolderRequest;
 use clustermesh_rpc::v1::enrol_request::Proof;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
@@ -117,6 +118,34 @@ async fn an_agents_pod_speaks_for_its_node_and_the_page_for_the_operator() {
             .await;
         assert_eq!(written.is_ok(), account == "page", "{written:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoked_user_gets_no_certificate_although_rbac_allows_it() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let cluster = cluster(&pki).await;
+    let (files, asks) = (
+        files(&folder, "user"),
+        asking(&pki, &cluster, "cli", token("operator", "")),
+    );
+    enrol(&asks, &files).await.unwrap();
+    let (user, operator) = (cluster.client(files.clone()), cluster.operator(&pki));
+    user.mesh_status().await.unwrap();
+    let revoke = |undo| {
+        operator.revoke_holder(RevokeHolderRequest {
+            kind: "user".to_owned(),
+            name: "system:serviceaccount:mesh:operator".to_owned(),
+            serial: String::new(),
+            undo,
+        })
+    };
+    assert!(revoke(true).await.is_err(), "the user is not revoked");
+    revoke(false).await.unwrap();
+    let refused = enrol(&asks, &files).await.unwrap_err().to_string();
+    assert!(refused.contains("is revoked"), "{refused}");
+    assert!(cluster.client(files.clone()).mesh_status().await.is_err());
+    revoke(true).await.unwrap();
+    enrol(&asks, &files).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

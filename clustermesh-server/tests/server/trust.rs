@@ -88,7 +88,7 @@ async fn a_peers_revocation_also_ends_connections_whose_certificates_are_not_on_
     let request = RevokeHolderRequest {
         kind: "peer".to_owned(),
         name: "c2".to_owned(),
-        serial: String::new(),
+        ..RevokeHolderRequest::default()
     };
     assert_eq!(
         cluster
@@ -113,7 +113,7 @@ async fn one_revocation_ends_all_certificates_of_a_user_and_no_others() {
     let revoke = |name: &str| RevokeHolderRequest {
         kind: "user".to_owned(),
         name: name.to_owned(),
-        serial: String::new(),
+        ..RevokeHolderRequest::default()
     };
     let mut streams = Vec::new();
     for role in ["operator", "reader"] {
@@ -166,7 +166,7 @@ async fn a_revoked_node_loses_its_connection_and_no_other_does() {
     let request = RevokeHolderRequest {
         kind: "node".to_owned(),
         name: "n1".to_owned(),
-        serial: String::new(),
+        ..RevokeHolderRequest::default()
     };
     cluster.operator(&pki).revoke_holder(request).await.unwrap();
     until_closed(&mut stolen).await;
