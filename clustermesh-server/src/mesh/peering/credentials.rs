@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use clustermesh_ca::Bundle;
 use clustermesh_client::trust::{Follower, read};
 use clustermesh_client::{Client, ClientConfig};
-use clustermesh_process::LastFault;
 use clustermesh_process::files::{PRIVATE, install};
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::tick::tick;
 use clustermesh_process::tls::certified_key;
 use tokio::sync::watch;
-use tracing::warn;
 
 use super::timing::{IDLE_INTERVAL, slow_interval};
 use super::{Shared, client_config};
@@ -100,8 +100,11 @@ pub(super) async fn follow(
         return std::future::pending().await;
     }
     let (files, name) = (current.borrow().peer_tls_paths(&peer), peer.name.clone());
-    let (next_key, mut asked, mut fault) =
-        (peer.next_key.clone(), String::new(), LastFault::default());
+    let (next_key, mut asked) = (peer.next_key.clone(), String::new());
+    let key_change = Step::new(
+        Purpose::Task,
+        "cannot move to the next key, so a peer still accepts the present one",
+    );
     let moving = peer
         .search_nodes
         .then(|| client_config(&current.borrow(), &peer));
@@ -134,15 +137,8 @@ pub(super) async fn follow(
         let client = moved.unwrap_or(client);
         follower.look(&client, version.as_deref()).await;
         if let (Some(path), Some(_)) = (&next_key, version) {
-            match change_key(&client, path, &mut asked).await {
-                Ok(()) => _ = fault.clear(),
-                Err(error) if fault.raise(&error) => warn!(
-                    peer = name,
-                    error = fault.current(),
-                    "cannot move to the next key, so the peer still accepts the present one; trying again"
-                ),
-                Err(_) => {}
-            }
+            let changed = change_key(&client, path, &mut asked).await;
+            key_change.note(&changed.with_context(|| format!("peer {name}")));
         }
     }
 }
