@@ -10,6 +10,7 @@ use std::sync::Arc;
 use clustermesh_ebpf::Maps;
 use clustermesh_ebpf::abi::{
     CONNECTION_FROM_POD, CONNECTION_OF_POD, ConnectionKey, ConnectionValue, ENDPOINT_HOST,
+    IDENTITY_WORLD,
 };
 use clustermesh_node_core::kernel::tables::{address, host_key};
 use clustermesh_node_core::records::WorkloadName;
@@ -77,15 +78,17 @@ fn write(maps: &Maps, netns: &Path) -> anyhow::Result<()> {
     write_flows(maps, connections.iter().map(flow))
 }
 
-/// The identity by which policies judge the replies to a client. It is 0 for this node and for external hosts, whose next packet decides.
-fn identity_of(maps: &Maps, client: IpAddr) -> Result<u32, clustermesh_ebpf::Error> {
+/// The identity by which policies judge the replies to a client. With 0, as for this node, the client's next packet decides.
+fn identity_of(maps: &Maps, protocol: u8, client: IpAddr) -> Result<u32, clustermesh_ebpf::Error> {
+    // A TCP client acknowledges what it gets, but the receiver of a UDP feed may never send again.
+    let external = if protocol == UDP { IDENTITY_WORLD } else { 0 };
     Ok(match maps.endpoints.get(&address(client))? {
         Some(local) if local.flags & ENDPOINT_HOST != 0 => 0,
         Some(pod) => pod.identity,
         None => maps
             .ipcache
             .get(&host_key(client))?
-            .map_or(0, |remote| remote.identity),
+            .map_or(external, |remote| remote.identity),
     })
 }
 
@@ -121,7 +124,7 @@ fn write_flows(
         };
         if flags & CONNECTION_FROM_POD == 0 {
             let known = seen.map(|seen| seen.client()).filter(|client| *client != 0);
-            value.set_client(known.map_or_else(|| identity_of(maps, other.ip()), Ok)?);
+            value.set_client(known.map_or_else(|| identity_of(maps, protocol, other.ip()), Ok)?);
         }
         entries.push((key, value));
     }

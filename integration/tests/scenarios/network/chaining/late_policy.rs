@@ -74,19 +74,27 @@ impl Open {
     }
 }
 
-/// Applies [`POLICY`] while two UDP feeds run. It denies the one that `web` serves, and allows the one that `web` has subscribed to.
+/// Applies [`POLICY`] while UDP feeds run. It denies those that `web` serves to a pod and to an external host, and allows the one that `web` has subscribed to.
 async fn feeds_follow_the_first_policy(cluster: &Cluster, web: &Pod, other: &Pod) -> Result<()> {
     let node = cluster.node(1);
     // kube-proxy turns the host's conntrack on.
     shell(node, "nft 'table inet proxy { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }'").await?;
     let at = |pod: &Pod| anyhow::Ok(SocketAddr::new(pod.address(false)?.parse()?, 7000));
     let denied = Feed::open(other.netns(), web.netns(), at(web)?).await?;
+    let route = format!(
+        "route replace {} via {}\n",
+        web.address(false)?,
+        node.underlay_addresses().0
+    );
+    ip_batch(Some(cluster.router_netns()), &route).await?;
+    let another_port = SocketAddr::new(at(web)?.ip(), 7001);
+    let external = Feed::open(cluster.router_netns(), web.netns(), another_port).await?;
     let allowed = Feed::open(web.netns(), other.netns(), at(other)?).await?;
     let send = async {
         let mut ticks = tokio::time::interval(Duration::from_millis(1));
         loop {
             ticks.tick().await;
-            _ = [&denied, &allowed].map(|feed| feed.server.send(b"x"));
+            _ = [&denied, &external, &allowed].map(|feed| feed.server.send(b"x"));
         }
     };
     let apply = async {
@@ -98,17 +106,19 @@ async fn feeds_follow_the_first_policy(cluster: &Cluster, web: &Pod, other: &Pod
         () = send => {}
     }
     allowed.flows().await?;
-    while denied.client.recv(&mut [0]).is_ok() {}
-    let before = node.drops("policy-revoked").await?;
-    until("the denied feed is dropped", || async {
-        denied.server.send(b"x")?;
-        Ok((node.drops("policy-revoked").await? > before).then_some(()))
-    })
-    .await?;
-    ensure!(
-        denied.client.recv(&mut [0]).is_err(),
-        "the denied feed arrives"
-    );
+    for denied in [denied, external] {
+        while denied.client.recv(&mut [0]).is_ok() {}
+        let before = node.drops("policy-revoked").await?;
+        until("the denied feed is dropped", || async {
+            denied.server.send(b"x")?;
+            Ok((node.drops("policy-revoked").await? > before).then_some(()))
+        })
+        .await?;
+        ensure!(
+            denied.client.recv(&mut [0]).is_err(),
+            "the denied feed arrives"
+        );
+    }
     Ok(())
 }
 
