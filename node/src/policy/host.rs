@@ -197,9 +197,12 @@ pub async fn run(
         "host policies have no flows and no audit mode",
     );
     let mut stored = host_boot::Stored::new(HOST_RULES_FILE);
+    let restoring = Step::new(
+        Purpose::KernelWrite,
+        "the last run's host policies are not enforced",
+    );
     if is_own && node.config.policy_mode != PolicyMode::Audit {
-        let restored = restore_at_boot(&node.config.state_dir);
-        findings.note(&KERNEL_WRITE_FAILS, &restored, failure);
+        restoring.note(&restore_at_boot(&node.config.state_dir));
     }
     policies.mark_changed();
     loop {
@@ -246,6 +249,7 @@ pub async fn run(
             logging.clear();
         }
         if is_own && let (Some(latest), Ok(has_written)) = (&latest, &outcome) {
+            restoring.clear();
             let rules = written.rules.as_ref().filter(|_| latest.is_selected);
             stored.follow(&node.files, (rules, *has_written), |rules| Table {
                 sets: written
