@@ -1,4 +1,4 @@
-//! Steps that a process goes on without while they fail. Agent and server report each failing one as a condition.
+//! Steps that a process goes on without while they fail. Agent, server and their helpers on Kubernetes report each failing one as a condition.
 //!
 //! The list belongs to the process, as its log does. So a library or a thread needs no handle to add to it.
 
@@ -12,8 +12,11 @@ use tracing::{info, warn};
 /// It has at most one entry for each [`Step`] that exists.
 static FAILING: Mutex<BTreeMap<u64, (Purpose, String)>> = Mutex::new(BTreeMap::new());
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-/// Whether this process reads the list. Otherwise, as in the controller, the log has the only warning.
+/// Whether this process reads the list. Otherwise the log has the only warning.
 static IS_REPORTED: AtomicBool = AtomicBool::new(false);
+
+/// The sidecar of an agent's pod lists the causes of its failing steps in this file of the state directory, one in each line.
+pub const SIDECAR_FILE: &str = "sidecar-faults";
 
 /// A step's purpose chooses the kind of its condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

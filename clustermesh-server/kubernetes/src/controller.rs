@@ -21,6 +21,7 @@ use clustermesh_kubernetes_core::gateway::{Exposure, Update};
 use clustermesh_kubernetes_core::objects::{Objects, Seen, Watched};
 use clustermesh_kubernetes_core::seen::Object;
 use clustermesh_kubernetes_core::translate::Served;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{
     AdminPages, AdminServer, Drain, DrainEnd, LastFault, ReadyToken, Startup, TaskGroup, Tasks,
     shutdown_signal,
@@ -209,6 +210,7 @@ async fn lead(
         keep_own_renewed(client.clone(), changed_ca, args.clone(), tls.clone()),
     );
     let store = Store::find(client.clone(), args.cluster.clone(), args.port, tls).await?;
+    tasks.spawn("faults", crate::faults::of_controller(store.clone()));
     let (changes, queue) = mpsc::channel(QUEUE);
     let (cluster, objects) = (args.cluster.clone(), changes.clone());
     let supervisor = process.clone();
@@ -398,10 +400,8 @@ async fn keep_own_renewed(
     args: ControllerArgs,
     tls: TlsPaths,
 ) {
-    let (mut issued, mut last) = (
-        tokio::time::Instant::now(),
-        clustermesh_process::LastFault::default(),
-    );
+    let mut issued = tokio::time::Instant::now();
+    let step = Step::new(Purpose::Task, "cannot renew the controller's certificate");
     loop {
         sleep(CA_INTERVAL).await;
         // The server's pods report a Secret that cannot be read. Renewal goes on with the last CA.
@@ -415,17 +415,11 @@ async fn keep_own_renewed(
             continue;
         }
         // The client reads changed files by itself.
-        match issue_own(&authority, &args, &tls) {
-            Ok(()) => {
-                issued = tokio::time::Instant::now();
-                held.send_replace(authority);
-                last.clear();
-            }
-            Err(error) if last.raise(&error) => warn!(
-                error = last.current(),
-                "cannot renew the controller's certificate"
-            ),
-            Err(_) => {}
+        let renewed = issue_own(&authority, &args, &tls);
+        step.note(&renewed);
+        if renewed.is_ok() {
+            issued = tokio::time::Instant::now();
+            held.send_replace(authority);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clustermesh_kubernetes_admin::cluster::reason;
 use clustermesh_kubernetes_core::names::MANAGER;
 use clustermesh_kubernetes_core::note::Note;
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -33,27 +33,27 @@ const DEFAULT_NAMESPACE: &str = "default";
 /// Tells of all that `notes` has, again and again, until nobody writes there any more.
 pub async fn tell(client: Client, mut notes: watch::Receiver<BTreeSet<Note>>) {
     let mut told: BTreeMap<Note, Instant> = BTreeMap::new();
-    let mut last = LastFault::default();
+    let step = Step::new(Purpose::Task, "cannot write events");
     loop {
         let wanted = notes.borrow_and_update().clone();
         told.retain(|note, at| wanted.contains(note) && at.elapsed() < REPEAT_EVERY);
         let due = wanted.iter().filter(|note| !told.contains_key(*note));
         let due: Vec<Note> = due.take(EVENTS_PER_LOOK_MAX).cloned().collect();
+        let mut fault = None;
         for note in due {
             if let Err(error) = create(&client, &note).await {
                 // A namespace that ends takes no events. It does not keep those of others back.
                 let is_refused =
                     matches!(&error, Error::Api(status) if status.code < TOO_MANY_REQUESTS);
-                let error = reason(&error);
-                if last.raise(&error) {
-                    warn!(error, "cannot write events; trying again");
-                }
                 if !is_refused {
+                    fault = Some(reason(&error));
                     break;
                 }
+                warn!(error = reason(&error), "Kubernetes refuses an event");
             }
             told.insert(note, Instant::now());
         }
+        step.set(fault);
         tokio::select! {
             changed = notes.changed() => if changed.is_err() {
                 return;

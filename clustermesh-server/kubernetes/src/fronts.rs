@@ -35,7 +35,12 @@ pub async fn write_fronts(client: Client, wanted: watch::Receiver<BTreeSet<Front
             Err(format!("Service {namespace}/{name}: {fault}"))
         }
     };
-    write_each("the way of an import to the connectors", wanted, write).await;
+    write_each(
+        "cannot write the way of an import to the connectors",
+        wanted,
+        write,
+    )
+    .await;
 }
 
 async fn write(client: &Client, front: &Front) -> Result<(), Error> {

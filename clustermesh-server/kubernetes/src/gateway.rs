@@ -15,13 +15,13 @@ use clustermesh_kubernetes_core::gateway::{
 use clustermesh_kubernetes_core::multicluster::api::MANAGER;
 use clustermesh_kubernetes_core::objects::Seen;
 use clustermesh_kubernetes_core::seen::Object;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{TaskGroup, Tasks};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams};
 use kube::{Api, Client, Error};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
-use tracing::warn;
 
 use crate::watch::follow_versions;
 use crate::{events, writer};
@@ -97,6 +97,7 @@ pub async fn run(
     let mut retry = interval(RETRY_EVERY);
     retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut has_more = false;
+    let step = Step::new(Purpose::Task, "cannot write an object of a gateway");
     loop {
         if state.has_gateway_api() && !has_gateway_api {
             has_gateway_api = true;
@@ -147,7 +148,7 @@ pub async fn run(
             let is_update = matches!(action.verb, Verb::Status(_));
             let done = timeout(CALL_TIMEOUT, perform(&client, action)).await;
             match done.unwrap_or_else(|_| Err(Error::Service("no answer".into()))) {
-                Ok(()) => _ = state.set_refusal(&object, None),
+                Ok(()) => state.set_refusal(&object, None),
                 // The watch brings the newer version.
                 Err(Error::Api(status)) if is_update && status.code == CONFLICT => {}
                 // The object is gone, or its CRD is not installed.
@@ -155,10 +156,7 @@ pub async fn run(
                     failed.insert(object);
                 }
                 Err(error) => {
-                    let text = reason(&error);
-                    if state.set_refusal(&object, Some(text.clone())) {
-                        warn!(error = text, "cannot write {object}; trying again");
-                    }
+                    state.set_refusal(&object, Some(reason(&error)));
                     failed.insert(object);
                     // Without an API server the other actions would only wait, too.
                     if !matches!(error, Error::Api(_)) {
@@ -167,6 +165,7 @@ pub async fn run(
                 }
             }
         }
+        step.set(state.first_refusal());
         has_more |= planner.is_due(&state);
     }
 }

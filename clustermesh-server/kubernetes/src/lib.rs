@@ -11,6 +11,7 @@ pub mod connections;
 pub mod controller;
 pub mod crds;
 pub mod events;
+mod faults;
 mod fronts;
 pub mod gateway;
 mod installation;

@@ -6,13 +6,12 @@ use std::time::Duration;
 use clustermesh_kubernetes_admin::cluster::{BACKOFF, CONFLICT, reason};
 use clustermesh_kubernetes_core::readable::Readable;
 use clustermesh_kubernetes_core::status::Written;
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::{Api, Client, Error};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
 
 /// Time limit of one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,17 +28,17 @@ pub async fn write_statuses<S: Written>(client: Client, wanted: watch::Receiver<
             })
         }
     };
-    write_each("a status", wanted, write).await;
+    write_each("cannot write a status", wanted, write).await;
 }
 
 /// The same for anything that `write` writes. Its error names the object.
 pub(crate) async fn write_each<S: Clone + Ord, F: Future<Output = Result<(), String>>>(
-    what: &str,
+    failure: &'static str,
     mut wanted: watch::Receiver<BTreeSet<S>>,
     write: impl Fn(S) -> F,
 ) {
     let mut written = BTreeSet::new();
-    let (mut backoff, mut last) = (BACKOFF, LastFault::default());
+    let (mut backoff, step) = (BACKOFF, Step::new(Purpose::Task, failure));
     loop {
         let statuses = wanted.borrow_and_update().clone();
         written.retain(|status| statuses.contains(status));
@@ -50,15 +49,12 @@ pub(crate) async fn write_each<S: Clone + Ord, F: Future<Output = Result<(), Str
                 Err(error) => fault = Some(error),
             }
         }
-        if let Some(error) = fault {
-            if last.raise(&error) {
-                warn!(error, "cannot write {what}; retrying");
-            }
+        step.set(fault.as_ref());
+        if fault.is_some() {
             sleep(backoff.pause()).await;
             continue;
         }
         backoff.reset();
-        last.clear();
         if wanted.changed().await.is_err() {
             return;
         }

@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result};
 use clustermesh_kubernetes_admin::chart::FILES;
 use clustermesh_kubernetes_admin::cluster::{BACKOFF, Said as _};
 use clustermesh_kubernetes_core::fabric::FabricArgs;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, LastFault, Listener};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{Patch, PatchParams};
@@ -25,6 +26,7 @@ use tracing::{info, warn};
 
 use crate::crds::cilium;
 use crate::events;
+use crate::faults::clearing_when_stable;
 
 /// Time limit for applying all CRDs, and for one scrape.
 const WORK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -93,17 +95,14 @@ pub fn start(client: &Client, args: &UpkeepArgs, fabric: &FabricArgs, drain: &Dr
 }
 
 pub(crate) async fn until_done<T, F: Future<Output = Result<T>>>(
-    failed: &str,
+    failure: &'static str,
     work: impl Fn() -> F,
 ) -> T {
-    let (mut backoff, mut last) = (BACKOFF, LastFault::default());
+    let (mut backoff, step) = (BACKOFF, Step::new(Purpose::Task, failure));
     loop {
-        match work().await {
+        match clearing_when_stable(&step, work()).await {
             Ok(done) => return done,
-            Err(error) if last.raise(&error) => {
-                warn!(error = last.current(), "{failed}; trying again")
-            }
-            Err(_) => {}
+            Err(error) => step.fail(error),
         }
         sleep(backoff.pause()).await;
     }
@@ -162,8 +161,18 @@ pub async fn expose_metrics(address: Option<IpAddr>, port: u16) {
     let Some(address) = address else {
         return pending().await;
     };
-    let bind = || async { Ok(TcpListener::bind((address, port)).await?) };
-    let socket = until_done("cannot listen for Prometheus", bind).await;
+    let (mut backoff, mut last) = (BACKOFF, LastFault::default());
+    // Of two controllers on one node, only one gets the port, so this is no condition. Prometheus reports a failed scrape.
+    let socket = loop {
+        match TcpListener::bind((address, port)).await {
+            Ok(socket) => break socket,
+            Err(error) if last.raise(&error) => {
+                warn!(%error, "cannot listen for Prometheus; trying again")
+            }
+            Err(_) => {}
+        }
+        sleep(backoff.pause()).await;
+    };
     let relay = move |mut outside: TcpStream, _| async move {
         let relayed = async {
             let mut inside = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;

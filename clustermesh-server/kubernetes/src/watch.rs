@@ -2,6 +2,7 @@
 //! the API server does not answer, throttles, or no longer knows the changes. Then only a new complete listing shows
 //! what is gone.
 
+use clustermesh_process::step::{Purpose, Step};
 use std::time::Duration;
 
 use clustermesh_kubernetes_admin::cluster::reason;
@@ -13,6 +14,8 @@ use kube::{Api, Client, Error};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
+
+use crate::faults::clearing_when_stable;
 
 /// Time limit of one page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -153,17 +156,27 @@ pub(crate) async fn run<K: Object, P: Pages<K>>(
     let mut backoff = clustermesh_process::Backoff::new(PAUSE_FIRST, PAUSE_MAX);
     let mut resumed = Instant::now();
     let mut looks_without = 0;
+    let step = Step::new(
+        Purpose::Task,
+        "cannot watch Kubernetes, so the known objects stay",
+    );
     loop {
         let event = tokio::select! {
-            Some(event) = events.next() => event,
+            Some(event) = clearing_when_stable(&step, events.next()) => event,
             // The watcher puts no time limit on a listing.
             () = sleep(PAGE_TIMEOUT), if listing.is_some() => {
-                warn!(%kind, "the API server does not answer a listing; what is known stays; trying again");
+                step.fail(format_args!("the API server does not answer a listing of {kind}"));
                 events = start(version);
                 continue;
             }
             () = seen.closed() => return,
         };
+        if event
+            .as_ref()
+            .is_ok_and(|event| !matches!(event, Event::Init))
+        {
+            step.clear();
+        }
         let mut pause = None;
         let update = match event {
             Ok(Event::Init) => {
@@ -194,6 +207,7 @@ pub(crate) async fn run<K: Object, P: Pages<K>>(
                     continue;
                 }
                 looks_without += 1;
+                step.clear();
                 pause = Some(KIND_PAUSE);
                 Some(P::update(if looks_without < KIND_LOOKS {
                     Seen::Hidden
@@ -208,8 +222,11 @@ pub(crate) async fn run<K: Object, P: Pages<K>>(
                 let (code, error) = describe(&failure);
                 if code == Some(GONE) {
                     info!(%kind, "the API server has compacted the changes since the last one; listing again");
+                } else if may_lack && code == Some(FORBIDDEN) {
+                    // The chart grants only some of the kinds that may name a Gateway.
+                    warn!(%kind, error, ?pause, "not allowed to list this kind; trying again");
                 } else {
-                    warn!(%kind, error, ?pause, "cannot list or watch; what is known stays; trying again");
+                    step.fail(format_args!("{kind}: {error}"));
                 }
                 // The watcher would skip an unreadable change, and would repeat a refused request for ever.
                 if matches!(code, Some(GONE | NOT_FOUND | UNREADABLE)) {

@@ -22,7 +22,8 @@ use clustermesh_kubernetes_core::note::Note;
 use clustermesh_kubernetes_core::objects::connectors::Front;
 use clustermesh_kubernetes_core::objects::{Difference, Key, Objects, Validity};
 use clustermesh_kubernetes_core::translate::{OWNER, Served};
-use clustermesh_process::{Backoff, LastFault, ReadyToken, metrics};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{Backoff, ReadyToken, metrics};
 use clustermesh_rpc::v1::ApplyRequest;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -178,15 +179,15 @@ impl Writer {
             }
             self.take_waiting(&mut queue);
             let mut backoff = Backoff::new(FIRST_PAUSE, RETRY_PAUSE_MAX);
-            let mut last = LastFault::default();
+            let step = Step::new(
+                Purpose::Task,
+                "cannot write pods, Services and policies to the server",
+            );
             // Pods that start wait for their Workload, so a failure is not left for the next change.
             while let Err(error) = self.write().await {
                 self.calls.metrics.failures.inc();
                 self.objects.forget_stored();
-                let error = error.to_string();
-                if last.raise(&error) {
-                    warn!(error, "cannot write to the server; trying again");
-                }
+                step.fail(error);
                 sleep(backoff.pause()).await;
                 self.calls.store.look_again().await;
                 self.take_waiting(&mut queue);

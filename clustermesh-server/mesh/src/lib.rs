@@ -20,6 +20,7 @@ pub mod egress;
 pub mod enrolment;
 pub mod evacuation;
 pub mod exported_hosts;
+pub mod kubernetes_faults;
 pub mod load_balancer;
 pub mod manifests;
 pub mod removals;

@@ -13,6 +13,7 @@ use clustermesh_conditions::{Condition, Conditions, Now, ObjectSeries, Registry}
 use clustermesh_mesh::agent_versions::OutdatedPeers;
 use clustermesh_mesh::conflicts::conflicts;
 use clustermesh_mesh::evacuation::ignored_drains;
+use clustermesh_mesh::kubernetes_faults;
 use clustermesh_mesh::peering::{aliases, pools, relay};
 use clustermesh_mesh::unsupported_rules::UnsupportedRules;
 use clustermesh_process::release;
@@ -175,6 +176,9 @@ impl State {
                 .conditions(&LiveReader(store), now.unix_ms / 1_000),
         );
         found.extend(self.copy.conditions(now.unix_ms));
+        if self.trust.is_on_kubernetes() {
+            found.extend(kubernetes_faults::conditions(&LiveReader(store)));
+        }
         let peers = status.peers.iter().map(|peer| peer.cluster.as_str());
         found.extend(ignored_drains(
             &LiveReader(store),

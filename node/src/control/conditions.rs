@@ -130,6 +130,14 @@ async fn run(
 fn find(node: &Node, endpoints: &Endpoints, found: &mut Vec<Condition>) {
     node.findings.add_to(found);
     found.extend(step::failing().into_iter().map(of_step));
+    // The file is absent until something fails, and without Kubernetes.
+    let of_sidecar =
+        std::fs::read_to_string(node.config.state_dir.join(step::SIDECAR_FILE)).unwrap_or_default();
+    found.extend(
+        of_sidecar
+            .lines()
+            .map(|cause| steps::SIDECAR_FAILS.raise("", cause)),
+    );
     if !*node.signals.connected.borrow() {
         // The missing session explains the first, and outdates the second.
         found.retain(|held| !RECORD_STREAM_BROKEN.matches(held) && !POD_NOT_RECORDED.matches(held));

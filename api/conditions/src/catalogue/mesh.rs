@@ -152,6 +152,14 @@ kinds! {
     SERVER_TASK_FAILS = "server-task-fails", Warning, check "server", grace 15,
     remedy "correct the file, port or setting that the cause names; the server's log says when it began";
 
+    /// Work of the Kubernetes controller, or of a server's sidecar, keeps failing. The cause says what the cluster does without.
+    KUBERNETES_TASK_FAILS = "kubernetes-task-fails", Warning, check "server", grace 30,
+    remedy "correct the object, permission or volume that the cause names; the log of that pod says when it began";
+
+    /// No Kubernetes controller writes to the store, so new pods, Services and policies do not take effect.
+    CONTROLLER_ABSENT = "controller-absent", Error, check "server", grace 60,
+    remedy "check the pods of the Deployment clustermesh-controller, and that they reach the API server and the server's port";
+
     /// A replica cannot write its change history.
     HISTORY_FAILING = "history-failing", Error, check "history",
     remedy "free space in its `data_dir`";

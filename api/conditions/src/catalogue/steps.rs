@@ -33,6 +33,10 @@ kinds! {
     CERTIFICATE_UNUSABLE = "certificate-unusable", Warning, check "certificate", grace 30,
     remedy "correct the files of `[server.tls]`; the agent reads them again by itself";
 
+    /// Work of the sidecar in the agent's pod keeps failing. The cause says what the node does without.
+    SIDECAR_FAILS = "sidecar-fails", Warning, check "host", grace 90,
+    remedy "check that this node reaches Kubernetes' API server, and read the log of the pod's other container";
+
     /// A background task of the agent keeps failing. The cause says what the node does without.
     TASK_FAILS = "task-fails", Warning, check "host", grace 15,
     remedy "check the node's free memory and open files, and restart the agent if it lasts";

@@ -13,7 +13,8 @@ use clustermesh_cloud::{Assigned, Cloud, Error};
 use clustermesh_kubernetes_admin::cluster;
 use clustermesh_kubernetes_core::note::Note;
 use clustermesh_kubernetes_core::objects::Seen;
-use clustermesh_process::{LastFault, Stopwatch, metrics};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{Stopwatch, metrics};
 use clustermesh_rpc::v1::ObjectRef;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
@@ -65,7 +66,11 @@ impl Keeper {
     /// Runs until the watch of Nodes ends.
     pub async fn run(mut self, mut nodes: mpsc::Receiver<Seen<Node>>) {
         let (mut planner, mut world) = (Planner::new(self.ranges.clone()), World::default());
-        let (clock, mut last) = (Stopwatch::start(), LastFault::default());
+        let clock = Stopwatch::start();
+        let step = Step::new(
+            Purpose::Task,
+            "cannot keep cloud addresses without the server",
+        );
         // Calls are tasks, so that a slow server does not hold them up.
         let mut calls = JoinSet::new();
         let mut looks = interval(LOOK_INTERVAL);
@@ -111,14 +116,10 @@ impl Keeper {
                 }
                 Ok::<_, ClientError>(())
             };
-            match round.await {
-                Ok(()) => drop(last.clear()),
-                Err(error) => {
-                    if last.raise(&error) {
-                        warn!(%error, "cannot keep cloud addresses without the server; trying again");
-                    }
-                    self.store.look_again().await;
-                }
+            let outcome = round.await;
+            step.note(&outcome);
+            if outcome.is_err() {
+                self.store.look_again().await;
             }
         }
     }

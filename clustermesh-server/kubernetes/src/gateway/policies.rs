@@ -9,14 +9,14 @@ use clustermesh_kubernetes_core::gateway::kinds::{
 };
 use clustermesh_kubernetes_core::gateway::{Change, Reading, State};
 use clustermesh_kubernetes_core::objects::{Seen, name_of};
-use clustermesh_process::{LastFault, TaskGroup};
+use clustermesh_process::TaskGroup;
+use clustermesh_process::step::{Purpose, Step};
 use kube::api::DynamicObject;
 use kube::core::PartialObjectMeta;
 use kube::{Api, Client};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::warn;
 
 use super::{CALL_TIMEOUT, QUEUE};
 use crate::watch::follow_kind;
@@ -108,7 +108,8 @@ async fn follow_policies(client: Client, crd: String, changes: mpsc::Sender<Chan
 
 async fn watch_policies(client: Client, crd: String, changes: mpsc::Sender<Change>) {
     let api = Api::<DynamicObject>::all_with(client.clone(), &crds());
-    let (mut backoff, mut last) = (BACKOFF, LastFault::default());
+    let mut backoff = BACKOFF;
+    let step = Step::new(Purpose::Task, "Gateways and routes stay as they are");
     let resource = loop {
         let error = match timeout(CALL_TIMEOUT, api.get(&crd)).await {
             Ok(Ok(found)) if is_settled(&found) => break served(&found),
@@ -116,14 +117,10 @@ async fn watch_policies(client: Client, crd: String, changes: mpsc::Sender<Chang
             Ok(Err(error)) => reason(&error),
             Err(_) => "no answer".to_owned(),
         };
-        if last.raise(&error) {
-            warn!(
-                error,
-                "cannot read CRD {crd}; Gateways and routes stay as they are; trying again"
-            );
-        }
+        step.fail(format_args!("cannot read CRD {crd}: {error}"));
         sleep(backoff.pause()).await;
     };
+    drop(step);
     let Some(resource) = resource else {
         send(&changes, move |state| {
             state.set_reading(&crd, Some(Reading::Unreadable))

@@ -16,7 +16,7 @@ use clustermesh_kubernetes_core::multicluster::corefile::{self, CUSTOM, Data, MA
 use clustermesh_kubernetes_core::multicluster::slices::SLICE_MANAGER_LABEL;
 use clustermesh_kubernetes_core::note::Note;
 use clustermesh_kubernetes_core::translate::SERVICE_LABEL;
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{ListParams, Patch, PatchParams};
@@ -24,7 +24,7 @@ use kube::{Api, Client, Resource as _};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::store::Store;
 
@@ -59,20 +59,13 @@ pub struct Keeper {
 impl Keeper {
     /// Does not end.
     pub async fn run(mut self) {
-        let mut last = LastFault::default();
+        let step = Step::new(Purpose::Task, "cannot update the DNS for clusterset.local");
         loop {
             let looked = timeout(LOOK_TIMEOUT, self.look()).await;
-            match looked.context("no answer").flatten() {
-                Ok(()) => _ = last.clear(),
-                Err(error) => {
-                    if last.raise(&error) {
-                        warn!(
-                            error = last.current(),
-                            "cannot update the DNS for clusterset.local; retrying"
-                        );
-                    }
-                    self.store.look_again().await;
-                }
+            let outcome = looked.context("no answer").flatten();
+            step.note(&outcome);
+            if outcome.is_err() {
+                self.store.look_again().await;
             }
             sleep(LOOK_INTERVAL).await;
         }

@@ -8,12 +8,12 @@ use clustermesh_api::keys::{CACHE_PREFIX, Kind, SYNCED_PREFIX, prefix_end};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_kubernetes_admin::cluster::BACKOFF;
 use clustermesh_kubernetes_core::multicluster::plan::Records;
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
 
 use super::run::Change;
+use crate::faults::clearing_when_stable;
 use crate::store::Store;
 
 /// A watch that lasted so long was a good one.
@@ -28,22 +28,18 @@ pub async fn follow(mut store: Store, cluster: String, changes: mpsc::Sender<Cha
         SYNCED_PREFIX.to_owned(),
     ];
     let mut backoff = BACKOFF;
-    let mut last = LastFault::default();
+    let step = Step::new(
+        Purpose::Task,
+        "cannot watch exported Services, so the known ones stay",
+    );
     while !changes.is_closed() {
         let begun = Instant::now();
-        let ended = list_and_watch(store.client(), &prefixes, &changes).await;
+        let ended =
+            clearing_when_stable(&step, list_and_watch(store.client(), &prefixes, &changes)).await;
         if begun.elapsed() > GOOD_WATCH {
             backoff.reset();
-            last.clear();
         }
-        if let Err(error) = ended
-            && last.raise(&error)
-        {
-            warn!(
-                error = error.to_string(),
-                "cannot watch exported services; what is known stays; trying again"
-            );
-        }
+        step.note(&ended);
         sleep(backoff.pause()).await;
         store.look_again().await;
     }

@@ -1,6 +1,6 @@
 //! Follows the API's objects and does what the plan says. It has a thread and watches of its own, so that no pod waits for it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clustermesh_kubernetes_admin::cluster::{CONFLICT, reason};
@@ -10,7 +10,8 @@ use clustermesh_kubernetes_core::multicluster::api::{
 use clustermesh_kubernetes_core::multicluster::plan::{Action, Listed, State, learn};
 use clustermesh_kubernetes_core::multicluster::slices::SLICE_MANAGER_LABEL;
 use clustermesh_kubernetes_core::objects::{self, Seen, Watched};
-use clustermesh_process::{LastFault, TaskGroup, Tasks};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{TaskGroup, Tasks};
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -20,7 +21,7 @@ use kube::{Api, Client, Error};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::records;
 use crate::store::Store;
@@ -68,13 +69,17 @@ pub async fn run(
 /// Returns once the API is installed. Logs once that it is missing. Its objects count as gone only after [`KIND_LOOKS`]
 /// looks without it.
 async fn wait_for_api(client: &Client, objects: &mpsc::Sender<objects::Change>) {
-    let mut last = LastFault::default();
+    let step = Step::new(
+        Purpose::Task,
+        "cannot read ServiceExports, so exported Services stay so",
+    );
     let mut looks_without = 0;
     loop {
         match is_installed(client).await {
             Ok(true) => return,
             Ok(false) => {
-                if last.raise(MISSING) {
+                step.clear();
+                if looks_without == 0 {
                     info!("{MISSING}");
                 }
                 looks_without += 1;
@@ -85,13 +90,7 @@ async fn wait_for_api(client: &Client, objects: &mpsc::Sender<objects::Change>) 
             }
             Err(error) => {
                 looks_without = 0;
-                let error = reason(&error);
-                if last.raise(&error) {
-                    warn!(
-                        error,
-                        "cannot read ServiceExports; exported Services stay so; trying again"
-                    );
-                }
+                step.fail(reason(&error));
             }
         }
         sleep(LOOK_INTERVAL).await;
@@ -130,7 +129,8 @@ async fn serve(
     let mut state = State::new(cluster.to_owned());
     let mut look = interval(LOOK_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut told, mut old_crds) = (BTreeSet::new(), LastFault::default());
+    let writes = Step::new(Purpose::Task, "cannot write an object of the MCS-API");
+    let old_crds = Step::new(Purpose::Task, OLD_CRDS);
     let mut undone = BTreeMap::new();
     let mut slices_known: Option<Instant> = None;
     loop {
@@ -172,11 +172,14 @@ async fn serve(
         }
         let mut undeclared = None;
         while undeclared.replace(state.undeclared.len()) != Some(state.undeclared.len()) {
-            told = act(client, &mut state, &mut undone, told).await;
+            if let Some(failure) = act(client, &mut state, &mut undone).await {
+                writes.fail(failure);
+            }
         }
-        if !state.undeclared.is_empty() && old_crds.raise(OLD_CRDS) {
-            warn!(fields = ?state.undeclared, "{OLD_CRDS}");
+        if undone.is_empty() {
+            writes.clear();
         }
+        old_crds.set((!state.undeclared.is_empty()).then(|| format!("{:?}", state.undeclared)));
     }
 }
 
@@ -186,16 +189,15 @@ async fn list_slices(client: &Client) -> Result<Vec<EndpointSlice>, Error> {
     Ok(in_time(api.list(&params)).await?.items)
 }
 
-/// Performs the planned actions. Returns the failures, and logs those that are not among `told`.
+/// Performs the planned actions. Returns the last failure.
 ///
 /// `undone` gets the actions that have failed or were left out, by their objects.
 async fn act(
     client: &Client,
     state: &mut State,
     undone: &mut BTreeMap<String, Action>,
-    told: BTreeSet<String>,
-) -> BTreeSet<String> {
-    let mut failed = BTreeSet::new();
+) -> Option<String> {
+    let mut failed = None;
     let mut actions = state.plan_changed(&Time(Timestamp::now())).into_iter();
     for action in actions.by_ref() {
         let object = action.to_string();
@@ -207,11 +209,7 @@ async fn act(
             Err(Error::Api(status)) if [NOT_FOUND, CONFLICT].contains(&status.code) => {}
             Err(Error::Api(status)) if state.leave_out(&status.message) => break,
             Err(error) => {
-                let failure = format!("{object}: {}", reason(&error));
-                if !told.contains(&failure) {
-                    warn!("cannot write {failure}; trying again");
-                }
-                failed.insert(failure);
+                failed = Some(format!("{object}: {}", reason(&error)));
                 // The API server does not answer, so the other actions would only wait, too.
                 if !matches!(error, Error::Api(_)) {
                     break;

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::former_cni;
 
@@ -31,16 +31,15 @@ pub(super) fn activate(directory: &Path) -> Result<()> {
 
 /// Does that once the agent at `port` is ready. Ends at once if nothing is pending.
 pub(super) async fn when_ready(directory: &Path, port: u16) {
-    let mut last = LastFault::default();
+    let step = Step::new(
+        Purpose::Task,
+        "cannot activate the CNI configuration, so the node takes no pods",
+    );
     while directory.join(PENDING).exists() {
         if matches!(timeout(ANSWER_TIMEOUT, is_ready(port)).await, Ok(Ok(true))) {
             match activate(directory) {
                 Ok(()) => info!("the agent is ready, so this node takes pods now"),
-                Err(error) if last.raise(&error) => warn!(
-                    error = last.current(),
-                    "cannot activate the CNI configuration; trying again"
-                ),
-                Err(_) => {}
+                Err(error) => step.fail(error),
             }
         }
         sleep(LOOK_INTERVAL).await;

@@ -14,7 +14,8 @@ use clustermesh_api::names::PODS_SOCKET;
 use clustermesh_kubernetes_admin::cluster::{Said as _, unless_absent};
 use clustermesh_kubernetes_core::labels::{self, Labels, Selected};
 use clustermesh_kubernetes_core::{custom, translate};
-use clustermesh_process::{LastFault, Listener};
+use clustermesh_process::Listener;
+use clustermesh_process::step::{Purpose, Step};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DynamicObject, ListParams};
@@ -44,17 +45,18 @@ type Policies = Mutex<Option<(Instant, Selected)>>;
 /// Answers the agent. Does not end.
 pub(super) async fn tell(client: &Client, args: &NodeArgs) {
     let path = args.state_dir.join(PODS_SOCKET);
-    let mut last = LastFault::default();
+    let step = Step::new(
+        Purpose::Listen,
+        "cannot report pods to the agent, so new ones wait while the server is down",
+    );
     let socket = loop {
         match listen(&path) {
             Ok(socket) => break socket,
-            Err(error) if last.raise(&error) => {
-                warn!(path = %path.display(), error = last.current(), "cannot report pods to the agent; new ones wait while the server is down");
-            }
-            Err(_) => {}
+            Err(error) => step.fail(format_args!("{}: {error:#}", path.display())),
         }
         sleep(RETRY_PAUSE).await;
     };
+    drop(step);
     let policies = Arc::new(Policies::default());
     let connection = |socket, _| {
         let policies = Arc::clone(&policies);

@@ -9,7 +9,8 @@ use clustermesh_kubernetes_admin::certificates::POD_RENEWED_AFTER;
 use clustermesh_kubernetes_admin::cluster::{
     BACKOFF, FIRST_PAUSE, NODE_METRICS_PORT, SERVER_LABEL, published_ca,
 };
-use clustermesh_process::{Backoff, LastFault};
+use clustermesh_process::Backoff;
+use clustermesh_process::step::{Purpose, Step};
 use futures_util::StreamExt as _;
 use futures_util::stream::select;
 use k8s_openapi::api::core::v1::Node;
@@ -17,10 +18,13 @@ use kube::runtime::watcher::{Config, Event, watcher};
 use kube::runtime::{WatchStreamExt as _, reflector};
 use kube::{Api, Client};
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::enrolment::{RENEWED_AFTER, age};
-use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, spiffe, ui};
+use super::{
+    NodeArgs, ServerArgs, UiArgs, node, peers, pods, seats, server, snapshots, spiffe, ui,
+};
+use crate::faults;
 
 /// Interval at which the certificate is checked.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
@@ -56,7 +60,8 @@ pub async fn renew_node(client: &Client, args: &NodeArgs) {
         renewals,
         super::cni_activation::when_ready(&args.cni_conf, NODE_METRICS_PORT),
         follow_nodes(client, args),
-        pods::tell(client, args)
+        pods::tell(client, args),
+        faults::of_node_sidecar(&args.state_dir)
     );
 }
 
@@ -70,21 +75,18 @@ async fn follow_nodes(client: &Client, args: &NodeArgs) {
     let (own, of_own) = follow(Config::default().fields(&format!("metadata.name={}", args.node)));
     let (servers, of_servers) =
         follow(Config::default().labels(&format!("{SERVER_LABEL}={}", args.cluster)));
-    let (mut changes, mut last) = (select(of_own, of_servers), LastFault::default());
+    let mut changes = select(of_own, of_servers);
+    let step = Step::new(
+        Purpose::Task,
+        "cannot follow the servers' addresses and this node's labels",
+    );
     loop {
         let refreshed = match timeout(REFRESH_INTERVAL, changes.next()).await {
             Ok(Some(Err(error))) => Err(error.into()),
             Ok(Some(Ok(Event::Init))) => continue,
             _ => node::refresh(args, &servers.state(), &own.state()),
         };
-        match refreshed {
-            Ok(()) => _ = last.clear(),
-            Err(error) if last.raise(&error) => warn!(
-                error = last.current(),
-                "cannot follow the servers' addresses and this node's labels; trying again"
-            ),
-            Err(_) => {}
-        }
+        step.note(&refreshed);
     }
 }
 
@@ -102,7 +104,8 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
         super::advertise::follow(client, args),
         super::wireguard_pods::follow(client, args),
         super::forwarders::follow(client, args),
-        spiffe::follow(client, args)
+        spiffe::follow(client, args),
+        faults::of_server_sidecar(&args.node, || seats::own_store(args))
     );
 }
 
@@ -141,18 +144,17 @@ where
         }
         renew().await
     };
-    let (mut backoff, mut last) = (BACKOFF, LastFault::default());
+    let mut backoff = BACKOFF;
+    let step = Step::new(
+        Purpose::Task,
+        "this pod's certificate may be from an earlier CA",
+    );
     while let Err(error) = timeout(RENEWAL_TIMEOUT, attempt())
         .await
         .context("no answer")
         .flatten()
     {
-        if last.raise(&error) {
-            warn!(
-                error = last.current(),
-                "the agent's certificate may be from an earlier CA; trying again"
-            );
-        }
+        step.fail(error);
         sleep(backoff.pause()).await;
     }
 }
@@ -162,8 +164,9 @@ where
     F: Future<Output = Result<()>>,
 {
     let mut backoff = Backoff::new(FIRST_PAUSE, RETRY_PAUSE_MAX);
+    let step = Step::new(Purpose::Task, "cannot renew this pod's certificate");
     loop {
-        let mut pause = LOOK_INTERVAL;
+        let (mut pause, mut fault) = (LOOK_INTERVAL, None);
         if age(path).is_none_or(|age| age >= after) {
             let renewed = timeout(RENEWAL_TIMEOUT, renew()).await;
             match renewed.context("no answer").flatten() {
@@ -172,13 +175,13 @@ where
                     backoff.reset();
                 }
                 Err(error) => {
-                    let error = format!("{error:#}");
                     // After days without power it has expired, and pods wait for a new one.
                     pause = backoff.pause();
-                    warn!(path = %path.display(), error, ?pause, "cannot renew the certificate; trying again");
+                    fault = Some(error);
                 }
             }
         }
+        step.set(fault);
         sleep(pause).await;
     }
 }

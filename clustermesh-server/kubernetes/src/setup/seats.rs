@@ -1,6 +1,7 @@
 //! Reads and writes the [`Group`] in the CA's ConfigMap, and observes its Nodes, pods and members. The Nodes' labels follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
@@ -332,6 +333,11 @@ async fn quorum(
         }
     }
     Ok(None)
+}
+
+/// The server in this pod.
+pub(super) fn own_store(args: &ServerArgs) -> Result<clustermesh_client::Client> {
+    store_at(args, vec![endpoint(Ipv4Addr::LOCALHOST.into(), args.port)])
 }
 
 pub(super) fn store_at(

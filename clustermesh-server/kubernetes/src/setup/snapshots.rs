@@ -6,14 +6,14 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clustermesh_process::LastFault;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::identity::public_key_sha256;
+use clustermesh_process::step::{Purpose, Step};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::ServerArgs;
 use super::data_dir::{IDENTITY, RESTORED, is_data};
@@ -193,25 +193,21 @@ fn remove(path: &Path) -> Result<()> {
 
 /// Takes snapshots as long as it is polled. Returns if no folder is set.
 pub(super) async fn keep(args: &ServerArgs) {
-    if args.snapshots.is_none() {
+    let Some(folder) = &args.snapshots else {
         return;
-    }
-    let mut last = LastFault::default();
+    };
+    let step = Step::new(Purpose::Store, "the server's data has no new snapshots");
+    // The server starts beside this program, so only the volume can be tried at once.
+    step.note(
+        &tempfile::tempfile_in(folder)
+            .with_context(|| format!("cannot write to {}", folder.display())),
+    );
     loop {
-        // The server starts beside this program.
         sleep(LOOK_INTERVAL).await;
-        match take(args, since_epoch(SystemTime::now()).as_secs()).await {
-            Ok(taken) => {
-                if let Some(path) = taken {
-                    info!(path = %path.display(), "took a snapshot of the server's data");
-                }
-                last.clear();
-            }
-            Err(error) if last.raise(&error) => warn!(
-                error = last.current(),
-                "cannot keep snapshots of the server's data; trying again"
-            ),
-            Err(_) => {}
+        let taken = take(args, since_epoch(SystemTime::now()).as_secs()).await;
+        step.note(&taken);
+        if let Ok(Some(path)) = taken {
+            info!(path = %path.display(), "took a snapshot of the server's data");
         }
     }
 }

@@ -9,10 +9,10 @@ use clustermesh_kubernetes_admin::cluster::FIRST_PAUSE;
 use clustermesh_kubernetes_core::gateway::{INGRESS_PREFIX, Update};
 use clustermesh_kubernetes_core::note::Note;
 use clustermesh_kubernetes_core::objects::{Difference, Key};
-use clustermesh_process::{Backoff, LastFault, TaskGroup};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{Backoff, TaskGroup};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use tracing::warn;
 
 use super::{BATCH_MANIFESTS, COMPARE_INTERVAL, Calls, Metrics, RETRY_PAUSE_MAX, Store, batches};
 use crate::events;
@@ -116,7 +116,7 @@ async fn run(
     compare.set_missed_tick_behavior(MissedTickBehavior::Delay);
     compare.reset();
     let mut backoff = Backoff::new(FIRST_PAUSE, RETRY_PAUSE_MAX);
-    let mut last = LastFault::default();
+    let step = Step::new(Purpose::Task, "cannot write routes to the server");
     loop {
         while let Ok(update) = queue.try_recv() {
             routing.take(update);
@@ -124,16 +124,13 @@ async fn run(
         if let Err(error) = routing.write(&mut calls).await {
             calls.metrics.failures.inc();
             routing.stored = None;
-            let error = error.to_string();
-            if last.raise(&error) {
-                warn!(error, "cannot write routes to the server; trying again");
-            }
+            step.fail(error);
             sleep(backoff.pause()).await;
             calls.store.look_again().await;
             continue;
         }
         backoff.reset();
-        last.clear();
+        step.clear();
         notes.send_replace(calls.refused.0.iter().map(refusal).collect());
         tokio::select! {
             update = queue.recv() => match update {

@@ -42,7 +42,7 @@ pub fn merge(plain: &[u8]) -> serde_json::Result<Records> {
 const KUBERNETES: &str = "kubernetes";
 
 /// Bookkeeping that is left out. All other keys below [`ALLOC_PREFIX`] are copied, so that a new kind is safe by default.
-const LEFT_OUT: [&str; 14] = [
+const LEFT_OUT: [&str; 15] = [
     // A restore derives these from the manifests.
     "labels/",
     "vips/",
@@ -55,6 +55,7 @@ const LEFT_OUT: [&str; 14] = [
     // These describe one group, or records that are not copied.
     "agent-settings",
     "copy/",
+    "faults",
     "history/",
     "peer-heartbeats/",
     "trust/holders/server/",

@@ -101,12 +101,17 @@ impl State {
         self.classes.is_listed
     }
 
-    /// Notes why the API server has refused an action on `object`; `None` after a success. Returns whether that is news.
-    pub fn set_refusal(&mut self, object: &str, reason: Option<String>) -> bool {
-        let is_new = self.refusals.get("", object) != reason.as_ref();
+    /// Notes why the API server has refused an action on `object`; `None` after a success.
+    pub fn set_refusal(&mut self, object: &str, reason: Option<String>) {
         self.refusals
             .set((String::new(), object.to_owned()), reason);
-        is_new
+    }
+
+    /// One of the refused objects, with the reason.
+    #[must_use]
+    pub fn first_refusal(&self) -> Option<String> {
+        let ((_, object), reason) = self.refusals.all().first_key_value()?;
+        Some(format!("{object}: {reason}"))
     }
 
     /// Forgets the refusals of objects that have no `planned` action.
