@@ -19,7 +19,7 @@ use clustermesh_kubernetes_admin::replace::replace;
 use clustermesh_kubernetes_core::multicluster::api::MANAGER;
 use clustermesh_kubernetes_core::note::Note;
 use clustermesh_kubernetes_core::peers::{Facts, Peer};
-use clustermesh_process::{ClientTls, LastFault};
+use clustermesh_process::ClientTls;
 use clustermesh_rpc::v1::PeerStatus;
 use clustermesh_rpc::v1::peer_status::State;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -29,16 +29,15 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, Error};
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
-use tracing::{info, warn};
+use tokio::time::Instant;
+use tracing::info;
 
+use crate::reconciler::{Reconciler, of_objects};
 use crate::writer::Store;
 use shared_ca::Credentials;
 
-/// Interval at which objects are read.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// Time limit for one look with all its changes.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which the peers' states and Secrets are read. A changed declaration is served at once.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The cluster's own facts are read again after this time. That takes a listing of all nodes.
 const FACTS_LIFE: Duration = Duration::from_secs(300);
 /// The API server has no such kind.
@@ -70,20 +69,21 @@ pub struct Keeper {
 impl Keeper {
     /// Does not end.
     pub async fn run(mut self) {
-        let mut last = LastFault::default();
-        let mut own = None;
+        let (client, namespace) = (&self.client, &self.namespace);
+        let changes = [
+            of_objects(
+                Api::<ClusterConnection>::namespaced(client.clone(), namespace),
+                None,
+            ),
+            of_objects(
+                Api::<ConfigMap>::namespaced(client.clone(), namespace),
+                Some(CONFIG),
+            ),
+        ];
+        let failure = "cannot serve ClusterConnections and the Helm value peers, so clusters stay connected as they are";
+        let (mut reconciler, mut own) = (Reconciler::new(failure, POLL_INTERVAL, changes), None);
         loop {
-            let looked = timeout(LOOK_TIMEOUT, self.look(&mut own)).await;
-            let looked = looked.context("the API server does not answer").flatten();
-            match looked {
-                Ok(()) => _ = last.clear(),
-                Err(error) if last.raise(&error) => warn!(
-                    error = last.current(),
-                    "cannot serve ClusterConnections and the Helm value peers; clusters stay connected as they are; trying again"
-                ),
-                Err(_) => {}
-            }
-            sleep(LOOK_INTERVAL).await;
+            reconciler.round(self.look(&mut own)).await;
         }
     }
 

@@ -16,6 +16,7 @@ mod handover;
 mod homes;
 mod machines;
 mod node;
+mod nodes;
 mod notes;
 mod peers;
 mod pod_certificates;

@@ -31,7 +31,7 @@ const UNREADABLE: u16 = 0;
 /// The API server no longer has the changes since then.
 const GONE: u16 = 410;
 /// The API server has no such kind.
-const NOT_FOUND: u16 = 404;
+pub(crate) const NOT_FOUND: u16 = 404;
 /// The API server does not let this program read the kind.
 const FORBIDDEN: u16 = 403;
 /// Pause between looks for the definition of a kind that is not there.
@@ -249,7 +249,7 @@ pub(crate) async fn run<K: Object, P: Pages<K>>(
 }
 
 /// The status code of a failure, if it has one, and its text.
-fn describe(failure: &watcher::Error) -> (Option<u16>, String) {
+pub(crate) fn describe(failure: &watcher::Error) -> (Option<u16>, String) {
     use watcher::Error::{InitialListFailed, WatchError, WatchFailed, WatchStartFailed};
     match failure {
         InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error) => match error {

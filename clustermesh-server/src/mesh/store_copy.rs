@@ -59,7 +59,7 @@ const CONTROLLER: &str = "clustermesh-controller";
 const COMMAND_WAIT: Duration = Duration::from_secs(5);
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Each replica checks this often that the Secrets are intact.
-const VERIFY_INTERVAL: Duration = Duration::from_secs(30);
+const VERIFY_INTERVAL: Duration = Duration::from_secs(45);
 /// Limits a replica's writes for which no command waits. With thousands of VMs, some certificate is always being renewed.
 const BACKGROUND_BYTES_PER_SECOND: usize = 16 << 10;
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(100);

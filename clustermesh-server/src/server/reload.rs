@@ -3,8 +3,10 @@
 
 use std::future::pending;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, ensure};
 use clustermesh_client::Client;
@@ -27,6 +29,8 @@ use crate::store::Store;
 
 /// Interval at which the file is read.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// A file that has replaced another is usually complete, so it is compared again sooner than one that is written in place.
+const REPLACED_SETTLES: Duration = Duration::from_millis(50);
 /// Pause after the members' CAs could not be written.
 const WRITE_RETRY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -121,12 +125,15 @@ async fn follow_file(current: watch::Sender<Arc<Config>>, metrics: ControllerMet
         Purpose::Task,
         "cannot reload [[peers]] from the configuration; keeping the previous ones",
     );
-    let (mut seen, mut applied, mut last) = (None, None, LastFault::default());
+    let (mut seen, mut applied, mut last) = (None::<Stamp>, None, LastFault::default());
     loop {
         tick(LOOK_INTERVAL).await;
-        // Waking a blocking thread would cost more than this call.
-        let found = std::fs::metadata(&file).ok();
-        let stamp = found.map(|found| (found.modified().ok(), found.len()));
+        let mut stamp = stamp_of(&file);
+        if stamp.map(|(inode, ..)| inode) != seen.map(|(inode, ..)| inode) {
+            seen = stamp;
+            sleep(REPLACED_SETTLES).await;
+            stamp = stamp_of(&file);
+        }
         // A file that is being written may lack peers, so it must be the same twice.
         let is_settled = std::mem::replace(&mut seen, stamp) == stamp;
         if !is_settled || applied == Some(stamp) {
@@ -152,6 +159,15 @@ async fn follow_file(current: watch::Sender<Arc<Config>>, metrics: ControllerMet
             Err(_) => {}
         }
     }
+}
+
+/// The inode, time and length of a file.
+type Stamp = (u64, Option<SystemTime>, u64);
+
+/// Waking a blocking thread would cost more than this call.
+fn stamp_of(file: &Path) -> Option<Stamp> {
+    let found = std::fs::metadata(file).ok()?;
+    Some((found.ino(), found.modified().ok(), found.len()))
 }
 
 /// Returns `running` with the peers of `read`, if these are others.

@@ -1,53 +1,53 @@
 //! Keeps the server's `[advertise]` equal to the addresses of the entry point, so that peers, the roster and VMs follow them.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result};
 use clustermesh_kubernetes_admin::cluster::{CONFIG, Said as _, authority};
 use clustermesh_kubernetes_admin::connect::advertised;
-use clustermesh_process::LastFault;
-use k8s_openapi::api::core::v1::ConfigMap;
+use clustermesh_kubernetes_core::entry_point::SERVICE;
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::{Api, Client};
-use tokio::time::{Instant, sleep, timeout};
 use toml::{Table, Value};
-use tracing::warn;
 
+use super::nodes::Nodes;
 use super::peers::{ADVERTISE, BASE};
 use super::pod_certificates::{
     self, ENTRY_HOSTS, Keys, certified_hosts, enrolment_has, entry_hosts,
 };
 use super::{ServerArgs, replace, settings};
+use crate::reconciler::{RESYNC_INTERVAL, Reconciler, of_files, of_objects};
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// A look that has listed many Nodes is followed by a pause this many times as long.
-const PAUSE_FACTOR: u32 = 30;
-const PAUSE_MAX: Duration = Duration::from_secs(120);
 const CERTIFIED_HOSTS_MAX: usize = 32;
-const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Does not end.
-pub(super) async fn follow(client: &Client, args: &ServerArgs) {
-    let (mut last, mut certified) = (LastFault::default(), Vec::new());
+pub(super) async fn follow(client: &Client, args: &ServerArgs, nodes: &Nodes) {
+    let namespace = &args.namespace;
+    let changes = [
+        of_objects(
+            Api::<ConfigMap>::namespaced(client.clone(), namespace),
+            Some(CONFIG),
+        ),
+        of_objects(
+            Api::<Service>::namespaced(client.clone(), namespace),
+            Some(SERVICE),
+        ),
+        of_files(args.out.clone(), |name| name == "server.toml"),
+        nodes.changes(|node| {
+            let addresses = node.public_addresses.clone();
+            (!addresses.is_empty()).then_some((addresses, node.server.is_some()))
+        }),
+    ];
+    let mut reconciler = Reconciler::new(
+        "cannot find the entry point's addresses, so peers and VMs keep the last ones",
+        RESYNC_INTERVAL,
+        changes,
+    );
+    let mut certified = Vec::new();
     loop {
-        let begun = Instant::now();
         let both = async {
-            look(client, args).await?;
+            reconcile(client, args).await?;
             certify(client, args, &mut certified).await
         };
-        let looked = timeout(LOOK_TIMEOUT, both).await;
-        let mut pause = LOOK_INTERVAL;
-        match looked.context("the API server does not answer").flatten() {
-            Ok(()) => {
-                last.clear();
-                pause = (begun.elapsed() * PAUSE_FACTOR).clamp(pause, PAUSE_MAX);
-            }
-            Err(error) if last.raise(&error) => warn!(
-                error = last.current(),
-                "cannot find the entry point's addresses, so peers and VMs keep the last ones; trying again"
-            ),
-            Err(_) => {}
-        }
-        sleep(pause).await;
+        reconciler.round(both).await;
     }
 }
 
@@ -72,7 +72,7 @@ async fn certify(client: &Client, args: &ServerArgs, certified: &mut Vec<String>
     Ok(())
 }
 
-async fn look(client: &Client, args: &ServerArgs) -> Result<()> {
+async fn reconcile(client: &Client, args: &ServerArgs) -> Result<()> {
     let path = args.out.join("server.toml");
     let server = settings(&path)?;
     let has_no_peer = server

@@ -1,24 +1,17 @@
 //! Keeps the Secret of the cluster's CA equal to the server's files: an edit of the Secret reaches them, and the server's rotations and
 //! revocations are saved. Also creates the Secret at the first start, and restores a deleted one.
 
-use std::time::Duration;
-
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clustermesh_ca::Authority;
 use clustermesh_kubernetes_admin::certificates::{Pair, create_ca};
 use clustermesh_kubernetes_admin::cluster::{self, CA, LostSecret, NEXT_CA, Said as _};
-use clustermesh_process::LastFault;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
-use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::{ServerArgs, copy, pod_certificates, replace, snapshots};
+use crate::reconciler::{RESYNC_INTERVAL, Reconciler, of_files, of_objects};
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The Secret that another tool provides is read once in so many looks.
-const NEXT_LOOKS: u64 = 5;
 /// The server's settings that name files of a CA, and those files in its folder.
 pub(super) const FILES: [(&str, &str); 4] = [
     ("ca_cert", CERTIFICATE),
@@ -81,35 +74,32 @@ async fn confirm(client: &Client, args: &ServerArgs, pair: &Pair) -> Result<()> 
 
 /// Does not end.
 pub(super) async fn keep(client: &Client, args: &ServerArgs) {
-    let (mut held, mut last) = (None, LastFault::default());
-    for count in (0..NEXT_LOOKS).cycle() {
-        // After a fault it is read each time, so that the fault is logged once.
-        let reads_next = count == 0 || last.current().is_some();
+    let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
+    let changes = [
+        of_objects(secrets.clone(), Some(CA)),
+        of_objects(secrets, Some(NEXT_CA)),
+        of_files(args.out.clone(), |name| [CERTIFICATE, KEY].contains(&name)),
+    ];
+    let mut reconciler = Reconciler::new(
+        "cannot read or save the cluster's CA",
+        RESYNC_INTERVAL,
+        changes,
+    );
+    let mut held = None;
+    loop {
         let both = async {
-            look(client, args, &mut held).await?;
-            if reads_next {
-                fetch_next(client, args).await?;
-            }
-            anyhow::Ok(())
+            reconcile(client, args, &mut held).await?;
+            fetch_next(client, args).await
         };
-        let looked = timeout(LOOK_TIMEOUT, both).await;
-        match looked.context("the API server does not answer").flatten() {
-            Ok(()) => _ = last.clear(),
-            Err(error) if last.raise(&error) => warn!(
-                error = last.current(),
-                "cannot read or save the cluster's CA; trying again"
-            ),
-            Err(_) => {}
-        }
-        sleep(LOOK_INTERVAL).await;
+        reconciler.round(both).await;
     }
 }
 
-async fn look(client: &Client, args: &ServerArgs, held: &mut Option<Pair>) -> Result<()> {
+async fn reconcile(client: &Client, args: &ServerArgs, held: &mut Option<Pair>) -> Result<()> {
     let namespace = &args.namespace;
     match cluster::authority(client, namespace).await {
-        // The ConfigMap may be deleted too. Once that is restored, the Secret counts as lost.
-        Ok(None) => {}
+        // Once the ConfigMap is restored, a retry finds that the Secret is lost.
+        Ok(None) => bail!("Secret {namespace}/{CA} was deleted, and so was its ConfigMap"),
         Ok(Some(stored)) => {
             let before = held.get_or_insert_with(|| stored.clone()).clone();
             let after = held.insert(synchronise(client, args, stored).await?);

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_kubernetes_admin::certificates::{check_pair, origin};
@@ -11,19 +10,14 @@ use clustermesh_kubernetes_admin::cluster::{
     self, LostSecret, PEER_NAMES, PEERS, Said as _, peer_names,
 };
 use clustermesh_kubernetes_core::peers::{Peer, server_name, shared_ca_name};
-use clustermesh_process::LastFault;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
-use tokio::time::{sleep, timeout};
 use toml::{Table, Value};
 use tracing::{info, warn};
 
 use super::{ServerArgs, path_value, replace};
+use crate::reconciler::{RESYNC_INTERVAL, Reconciler, of_files, of_objects};
 
-/// Interval at which the Secret of peers is read.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time limit of one look.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The section that `advertise.rs` writes.
 pub(super) const ADVERTISE: &str = "advertise";
 /// The configuration before the Secret's peers are added.
@@ -138,18 +132,23 @@ pub(super) fn add_peers(
 
 /// Writes the configuration again whenever the Secret changes, and restores a deleted Secret. Does not end.
 pub(super) async fn follow(client: &Client, args: &ServerArgs) {
-    let (mut written, mut last) = (None, LastFault::default());
+    let changes = [
+        of_objects(
+            Api::<Secret>::namespaced(client.clone(), &args.namespace),
+            Some(PEERS),
+        ),
+        of_files(args.out.clone(), |name| name.starts_with("peer-")),
+    ];
+    let mut reconciler = Reconciler::new(
+        "cannot follow the Secret of peers",
+        RESYNC_INTERVAL,
+        changes,
+    );
+    let mut written = None;
     loop {
-        let looked = timeout(LOOK_TIMEOUT, look(client, args, &mut written)).await;
-        match looked.context("the API server does not answer").flatten() {
-            Ok(()) => _ = last.clear(),
-            Err(error) if last.raise(&error) => warn!(
-                error = last.current(),
-                "cannot watch the clusters that this one is connected with; trying again"
-            ),
-            Err(_) => {}
-        }
-        sleep(LOOK_INTERVAL).await;
+        reconciler
+            .round(reconcile(client, args, &mut written))
+            .await;
     }
 }
 
@@ -200,7 +199,7 @@ async fn check_disconnected(client: &Client, namespace: &str) -> Result<()> {
     Ok(())
 }
 
-async fn look(
+async fn reconcile(
     client: &Client,
     args: &ServerArgs,
     written: &mut Option<BTreeMap<String, Peer>>,
@@ -217,7 +216,8 @@ async fn look(
             let names = [(PEER_NAMES, peer_names(&peers))];
             cluster::publish(client, namespace, "clustermesh-peers", &names).await?;
             info!(peers = ?Vec::from_iter(peers.keys()), "wrote the server's peers");
-            *written = Some(peers);
+            // The server may have renewed another peer's files meanwhile, and nothing else would wake this.
+            save_renewed(client, args, written.insert(peers)).await?;
         }
         Err(error) => match (error.downcast_ref::<LostSecret>(), written) {
             // A pod that was cut off may hold a peer that has been disconnected since.
@@ -235,12 +235,14 @@ async fn look(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
 
     use clap::Parser as _;
     use http::{Method, Request, Response};
     use k8s_openapi::ByteString;
     use kube::client::Body;
     use serde_json::json;
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -272,7 +274,7 @@ mod tests {
         let args = Arguments::parse_from(flags.chain([dir.path().as_os_str().to_owned()])).server;
         let north = BTreeMap::from([("north".to_owned(), Peer::default())]);
         begin(&args, &"quota_bytes = 1".parse().unwrap(), &north).unwrap();
-        let _ = timeout(LOOK_INTERVAL * 3, follow(&client(), &args)).await;
+        let _ = timeout(Duration::from_secs(3), follow(&client(), &args)).await;
         let table = crate::setup::settings(&dir.path().join("server.toml")).unwrap();
         assert_eq!(table["quota_bytes"].as_integer(), Some(1));
         assert_eq!(table["peers"].as_array().unwrap().len(), 1);

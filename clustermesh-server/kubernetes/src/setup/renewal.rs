@@ -95,15 +95,17 @@ async fn follow_nodes(client: &Client, args: &NodeArgs) {
 pub async fn renew_server(client: &Client, args: &ServerArgs) {
     let path = server::certificate_path(args);
     let renewals = keep_renewed(&path, POD_RENEWED_AFTER, || server::renew(client, args));
+    let nodes = super::nodes::Nodes::default();
     tokio::join!(
         renewals,
+        nodes.follow(client),
         super::authority::keep(client, args),
-        super::succession::keep(client, args),
+        super::succession::keep(client, args, &nodes),
         snapshots::keep(args),
         peers::follow(client, args),
-        super::advertise::follow(client, args),
-        super::wireguard_pods::follow(client, args),
-        super::forwarders::follow(client, args),
+        super::advertise::follow(client, args, &nodes),
+        super::wireguard_pods::follow(client, args, &nodes),
+        super::forwarders::follow(client, args, &nodes),
         spiffe::follow(client, args),
         faults::of_server_sidecar(&args.node, || seats::own_store(args))
     );

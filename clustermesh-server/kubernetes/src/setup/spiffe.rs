@@ -3,21 +3,20 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, bail};
 use clustermesh_ca::{Authority, JwtSigner};
 use clustermesh_kubernetes_admin::cluster::{CONFLICT, Said as _};
-use clustermesh_process::LastFault;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::PostParams;
 use kube::{Api, Client, Error};
-use tokio::time::{sleep, timeout};
 use toml::Table;
 use tracing::{info, warn};
 
 use super::{ServerArgs, path_value, replace, section};
+use crate::reconciler::{RESYNC_INTERVAL, Reconciler, of_objects};
 
 /// Only the server's service account may read these.
 const CA_SECRET: &str = "clustermesh-spiffe-ca";
@@ -25,10 +24,6 @@ const JWT_SECRET: &str = "clustermesh-spiffe-jwt";
 /// Settings of `[spiffe]`, each of which is also the name of its file.
 const CA_FILES: [&str; 3] = ["ca_cert", "ca_key", "ca_roots"];
 const JWT_FILE: &str = "jwt_key";
-/// Interval at which the Secrets are read.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time limit of one look.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments about SVIDs.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -82,19 +77,20 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
     if !args.svids.spiffe {
         return pending().await;
     }
-    let mut last = LastFault::default();
+    let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
+    let changes = [ca_secret(args), JWT_SECRET].map(|name| of_objects(secrets.clone(), Some(name)));
+    let mut reconciler = Reconciler::new(
+        "cannot read the keys of SVIDs, so the server keeps its present ones",
+        RESYNC_INTERVAL,
+        changes,
+    );
     loop {
-        let copied = timeout(LOOK_TIMEOUT, copy(client, args)).await;
-        match copied.context("the API server does not answer").flatten() {
-            Ok(()) => _ = last.clear(),
-            Err(error) if last.raise(&error) => warn!(
-                error = last.current(),
-                "cannot read the keys of SVIDs; the server keeps those that it has"
-            ),
-            Err(_) => {}
-        }
-        sleep(LOOK_INTERVAL).await;
+        reconciler.round(copy(client, args)).await;
     }
+}
+
+fn ca_secret(args: &ServerArgs) -> &str {
+    args.svids.spiffe_ca_secret.as_deref().unwrap_or(CA_SECRET)
 }
 
 fn file(setting: &str) -> String {
@@ -123,7 +119,7 @@ async fn copy_jwt_key(secrets: &Api<Secret>, args: &ServerArgs) -> Result<()> {
 }
 
 async fn copy_ca(secrets: &Api<Secret>, args: &ServerArgs) -> Result<()> {
-    let name = args.svids.spiffe_ca_secret.as_deref().unwrap_or(CA_SECRET);
+    let name = ca_secret(args);
     let create = || {
         if args.svids.spiffe_ca_secret.is_some() {
             bail!("Secret {}/{name} does not exist", args.namespace);
@@ -195,12 +191,14 @@ async fn shared(
 mod tests {
     use std::path::Path;
     use std::sync::{Arc, Mutex};
+    use std::time::Duration;
 
     use clap::Parser as _;
     use clustermesh_ca::WorkloadAuthority;
     use http::{Method, Request, Response};
     use kube::client::Body;
     use serde_json::{Value, json};
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -269,7 +267,7 @@ mod tests {
         assert_eq!(keys(&tables[1]).unwrap(), before);
         secrets.lock().unwrap().remove(CA_SECRET).unwrap();
         for args in &replicas {
-            let _ = timeout(LOOK_INTERVAL * 2, follow(&client, args)).await;
+            let _ = timeout(Duration::from_secs(10), follow(&client, args)).await;
         }
         let after = keys(&tables[0]).unwrap();
         assert_eq!(keys(&tables[1]).unwrap(), after);
@@ -303,7 +301,7 @@ mod tests {
             [ca.certificate, ca.key, other.certificate].map(|pem| ByteString(pem.into()));
         let secret = json!({"metadata": {}, "data": {"tls.crt": certificate, "tls.key": key, "ca.crt": root}});
         secrets.lock().unwrap().insert("theirs".to_owned(), secret);
-        let _ = timeout(LOOK_INTERVAL * 2, follow(&client, &args)).await;
+        let _ = timeout(Duration::from_secs(10), follow(&client, &args)).await;
         assert_eq!(keys(&table).unwrap().0.len(), 2);
     }
 }

@@ -1,5 +1,6 @@
 //! The sidecar's part in the group: it notes who votes, starts a new generation from a survivor, and stops replaced replicas.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
@@ -7,63 +8,95 @@ use anyhow::{Context as _, Result};
 use clustermesh_client::probe_servers;
 use clustermesh_kubernetes_admin::cluster::{self, CA, Said as _};
 use clustermesh_kubernetes_core::group::{Group, State, Upkeep};
-use clustermesh_process::LastFault;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::generation::{EMPTIED_FILE, REPLICA_URLS_FILE};
+use futures_util::{FutureExt as _, StreamExt as _};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
+use kube::runtime::watcher::Event;
 use kube::{Api, Client};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use super::nodes::Nodes;
 use super::seats::{self, Seats};
 use super::{ServerArgs, pod_certificates, replace, settings};
+use crate::reconciler::{RESYNC_INTERVAL, Reconciler, events};
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
-/// A voter with a quorum lists the Nodes once in so many looks, because that is expensive in a large cluster.
-const QUIET_LOOKS: u32 = 60;
+/// Only this pod's server is asked this often.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FENCE_INTERVAL: Duration = Duration::from_secs(5);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Data = BTreeMap<String, String>;
+
+/// The sidecar's knowledge of the CA's ConfigMap between two reads.
+#[derive(Default)]
+struct Published {
+    /// The watch has had an event or a failure since the last read.
+    may_have_changed: Cell<bool>,
+    /// The data in the watch's last event. After a deletion, that is the data which was lost.
+    watched: RefCell<Option<Data>>,
+    /// The data of the last read.
+    read: RefCell<Data>,
+}
+
+impl Published {
+    /// Does not end.
+    async fn follow(&self, client: &Client, args: &ServerArgs) {
+        let maps = Api::<ConfigMap>::namespaced(client.clone(), &args.namespace);
+        let mut events = events(maps, Some(CA));
+        while let Some(event) = events.next().await {
+            match event {
+                Some(Event::Apply(map) | Event::InitApply(map) | Event::Delete(map)) => {
+                    _ = self.watched.replace(map.data)
+                }
+                Some(Event::Init) => _ = self.watched.take(),
+                Some(Event::InitDone) | None => {}
+            }
+            self.may_have_changed.set(true);
+        }
+    }
+}
 
 /// Does not end.
-pub(super) async fn keep(client: &Client, args: &ServerArgs) {
-    let looks = async {
-        let (mut quiet, mut last) = (Quiet::default(), LastFault::default());
-        for count in (0..QUIET_LOOKS).cycle() {
-            let looked = async {
-                if quiet.check(client, args).await? && count != 0 {
-                    return Ok(());
+pub(super) async fn keep(client: &Client, args: &ServerArgs, nodes: &Nodes) {
+    let published = Published::default();
+    let checks = async {
+        let mut reconciler = Reconciler::new("cannot check the server's group", POLL_INTERVAL, []);
+        let mut homes = nodes.changes(|node| node.server.clone());
+        let (mut quiet, mut reconciled) = (Quiet::default(), None::<(Instant, Option<Data>)>);
+        loop {
+            let check = async {
+                // A failed round must not count as done.
+                let last = reconciled.take();
+                let has_moved = homes.next().now_or_never().is_some();
+                let is_quiet = quiet.check(client, args, &published).await?;
+                reconciled = last.filter(|(at, data)| {
+                    is_quiet && !has_moved && *data == quiet.held && at.elapsed() < RESYNC_INTERVAL
+                });
+                if reconciled.is_none() {
+                    reconcile(client, args).await?;
+                    reconciled = Some((Instant::now(), quiet.held.clone()));
                 }
-                look(client, args).await
+                Ok(())
             };
-            match timeout(LOOK_TIMEOUT, looked)
-                .await
-                .context("the API server does not answer")
-                .flatten()
-            {
-                Ok(()) => _ = last.clear(),
-                Err(error) if last.raise(&error) => warn!(
-                    error = last.current(),
-                    "cannot check the server's group; trying again"
-                ),
-                Err(_) => {}
-            }
-            sleep(LOOK_INTERVAL).await;
+            reconciler.round(check).await;
         }
     };
     let fences = async {
         loop {
-            // The looks report an unreadable record.
-            _ = timeout(LOOK_TIMEOUT, fence(client, args)).await;
+            // The checks report an unreadable record.
+            _ = timeout(FENCE_TIMEOUT, fence(args, &published)).await;
             sleep(FENCE_INTERVAL).await;
         }
     };
-    tokio::join!(looks, fences);
+    tokio::join!(published.follow(client, args), checks, fences);
 }
 
 /// Shows this server's certificate to the replicas of earlier generations, which then stop. They may no longer reach Kubernetes.
-async fn fence(client: &Client, args: &ServerArgs) -> Result<()> {
-    let group = seats::stored(&cluster::published(client, &args.namespace).await?)?;
+async fn fence(args: &ServerArgs, published: &Published) -> Result<()> {
+    let group = seats::stored(&published.read.borrow())?;
     let former = group
         .unwrap_or_default()
         .to_fence(since_epoch(SystemTime::now()).as_secs());
@@ -94,17 +127,26 @@ struct Quiet {
     /// The connection to this pod's server.
     local: Option<clustermesh_client::Client>,
     /// The ConfigMap's data, if the last check found all well. Older data could bring a replaced generation back.
-    held: Option<BTreeMap<String, String>>,
+    held: Option<Data>,
 }
 
 impl Quiet {
     /// Whether all seats vote, and this server has a quorum in the recorded generation. Also restores a deleted ConfigMap,
     /// without which a later loss could not be counted.
-    async fn check(&mut self, client: &Client, args: &ServerArgs) -> Result<bool> {
+    async fn check(
+        &mut self,
+        client: &Client,
+        args: &ServerArgs,
+        published: &Published,
+    ) -> Result<bool> {
         let (held, namespace) = (self.held.take(), &args.namespace);
-        let data = cluster::published(client, namespace).await?;
+        let data = match (&held, published.may_have_changed.take()) {
+            (Some(held), false) => held.clone(),
+            _ => cluster::published(client, namespace).await?,
+        };
+        published.read.replace(data.clone());
         let is_changed = held.as_ref() != Some(&data);
-        if data.is_empty() && held.is_some() {
+        if data.is_empty() && held.is_some() && held == *published.watched.borrow() {
             let mut map = ConfigMap {
                 data: held,
                 ..ConfigMap::default()
@@ -122,10 +164,7 @@ impl Quiet {
         write_urls(args, &group)?;
         let store = match &mut self.local {
             Some(store) => store,
-            none => none.insert(seats::store_at(
-                args,
-                vec![format!("https://127.0.0.1:{}", args.port)],
-            )?),
+            none => none.insert(seats::own_store(args)?),
         };
         let is_quiet = pod_certificates::generation(args) == Some(seats::generation(&group))
             && group.seats.values().all(|seat| seat.state == State::Voter)
@@ -145,7 +184,7 @@ impl Quiet {
     }
 }
 
-async fn look(client: &Client, args: &ServerArgs) -> Result<()> {
+async fn reconcile(client: &Client, args: &ServerArgs) -> Result<()> {
     let own = pod_certificates::generation(args)
         .context("the server's certificate names no generation")?;
     // Only the set-up gets the Raft port as a flag.

@@ -1,85 +1,49 @@
 //! Labels the nodes that run WireGuard in user space. The device's DaemonSet selects that label, so other nodes have no such pod.
 
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use clustermesh_kubernetes_admin::cluster::{Said as _, USERSPACE_LABEL, endpoint, unless_absent};
-use clustermesh_process::LastFault;
+use clustermesh_kubernetes_admin::cluster::USERSPACE_LABEL;
 use clustermesh_rpc::v1::NodeStatus;
-use k8s_openapi::api::core::v1::Node;
-use kube::api::{ListParams, Patch, PatchParams};
-use kube::{Api, Client, ResourceExt as _};
-use serde_json::json;
-use tokio::time::{sleep, timeout};
-use tracing::warn;
+use kube::Client;
+use tokio::time::sleep;
 
 use super::ServerArgs;
-use super::seats::store_at;
+use super::nodes::Nodes;
+use super::seats::own_store;
+use crate::reconciler::Reconciler;
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(3);
-/// A look costs more in a large cluster, so the interval grows by this for each node.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// The server's status costs more in a large cluster, so the interval grows by this for each node.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(200);
-/// The next look goes on with the remaining nodes.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Does not end.
-pub(super) async fn follow(client: &Client, args: &ServerArgs) {
-    let (mut store, mut nodes, mut last) = (None, 0, LastFault::default());
+pub(super) async fn follow(client: &Client, args: &ServerArgs, nodes: &Nodes) {
+    let mut reconciler = Reconciler::new(
+        "cannot label the nodes that need WireGuard in user space",
+        POLL_INTERVAL,
+        [],
+    );
+    let mut store = None;
     loop {
-        sleep(LOOK_INTERVAL + INTERVAL_PER_NODE * nodes).await;
-        let look = async {
-            let own = || store_at(args, vec![endpoint(Ipv4Addr::LOCALHOST.into(), args.port)]);
-            let server = store.take().map_or_else(own, Ok)?;
+        let mut count = 0;
+        let label = async {
+            let server = store.take().map_or_else(|| own_store(args), Ok)?;
             let reports = store.insert(server).known_mesh_status().await?.nodes;
-            nodes = reports.len().try_into()?;
-            label(client, &reports).await
+            let needs = BTreeMap::from_iter(
+                reports
+                    .iter()
+                    .map(|node| (node.node.as_str(), needs_pod(node))),
+            );
+            nodes
+                .label(client, USERSPACE_LABEL, |name| *needs.get(name)?)
+                .await?;
+            count = reports.len().try_into()?;
+            Ok(())
         };
-        match timeout(LOOK_TIMEOUT, look)
-            .await
-            .context("no answer")
-            .flatten()
-        {
-            Ok(()) => _ = last.clear(),
-            Err(error) if last.raise(&error) => warn!(
-                error = last.current(),
-                "cannot update the nodes' label {USERSPACE_LABEL}; trying again"
-            ),
-            Err(_) => {}
-        }
+        reconciler.round(label).await;
+        sleep(INTERVAL_PER_NODE * count).await;
     }
-}
-
-async fn label(client: &Client, reports: &[NodeStatus]) -> Result<()> {
-    let api = Api::<Node>::all(client.clone());
-    for (is_wanted, selector) in [
-        (true, format!("!{USERSPACE_LABEL}")),
-        (false, USERSPACE_LABEL.to_owned()),
-    ] {
-        let names = BTreeSet::from_iter(
-            reports
-                .iter()
-                .filter(|node| needs_pod(node) == Some(is_wanted))
-                .map(|node| &node.node),
-        );
-        if names.is_empty() {
-            continue;
-        }
-        let patch = Patch::Merge(
-            json!({"metadata": {"labels": {USERSPACE_LABEL: is_wanted.then_some("true")}}}),
-        );
-        let params = ListParams::default().labels(&selector).match_any();
-        for node in api.list_metadata(&params).await.said()?.items {
-            let name = node.name_any();
-            if names.contains(&name) {
-                unless_absent(api.patch_metadata(&name, &PatchParams::default(), &patch))
-                    .await
-                    .said()?;
-            }
-        }
-    }
-    Ok(())
 }
 
 /// `None` while the agent has not reported. Its device must then stay.

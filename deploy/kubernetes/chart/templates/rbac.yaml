@@ -27,7 +27,7 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: [nodes]
-    verbs: [get, list, patch]
+    verbs: [get, list, patch, watch]
   - apiGroups: [authentication.k8s.io]
     resources: [tokenreviews]
     verbs: [create]
@@ -41,20 +41,20 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [clustermesh-ca, clustermesh-peers]
-    verbs: [get, patch]
+    verbs: [get, list, patch, watch]
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [clustermesh-next-ca]
-    verbs: [get]
+    verbs: [get, list, watch]
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [clustermesh-ca]
-    verbs: [get, patch]
+    verbs: [get, list, patch, watch]
   # It tells peers where the entry point is.
   - apiGroups: [""]
     resources: [configmaps, services]
     resourceNames: [clustermesh-config, clustermesh-entry-point]
-    verbs: [get]
+    verbs: [get, list, watch]
   {{- if .Values.spiffe.enabled }}
   - apiGroups: [""]
     resources: [secrets]
@@ -64,7 +64,7 @@ rules:
     {{- if not .Values.spiffe.caSecret }}
     resourceNames: [clustermesh-spiffe-ca, clustermesh-spiffe-jwt]
     {{- end }}
-    verbs: [get]
+    verbs: [get, list, watch]
   {{- end }}
   # A pod that is not where the data lies deletes itself, and starts there.
   - apiGroups: [""]
@@ -256,7 +256,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [clustermesh-ca, clustermesh-config]
-    verbs: [get]
+    verbs: [get, list, watch]
   {{- if .Values.cni.chaining }}
   - apiGroups: [""]
     resources: [configmaps]
@@ -272,7 +272,7 @@ rules:
   {{- end }}
   - apiGroups: [clustermesh.io]
     resources: [clusterconnections]
-    verbs: [list]
+    verbs: [list, watch]
   - apiGroups: [clustermesh.io]
     resources: [clusterconnections/status]
     verbs: [patch]

@@ -1,6 +1,9 @@
 //! The chart's servers on machines of their own. All start at once from nothing, and come back after a power cut. Another
 //! machine takes the place of one that is drained, or gone for good. Their set-up asks an API server that the test plays.
 
+mod idle;
+mod watches;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -31,8 +34,8 @@ metadata: {name: kept, namespace: shop}
 spec: {podSelector: {}}
 ";
 
-/// Objects by their paths.
-pub(crate) struct Objects(Mutex<BTreeMap<String, Value>>);
+/// Objects by their paths, and what their clients have seen.
+pub(crate) struct Objects(Mutex<BTreeMap<String, Value>>, watches::Seen);
 
 impl Objects {
     pub fn of(nodes: &[Node]) -> Self {
@@ -44,7 +47,10 @@ impl Objects {
             });
             (format!("{NODES}/{}", node.name()), object)
         };
-        Self(Mutex::new(nodes.iter().map(node).collect()))
+        Self(
+            Mutex::new(nodes.iter().map(node).collect()),
+            watches::Seen::default(),
+        )
     }
 
     pub fn put(&self, path: &str, object: Value) {
@@ -62,7 +68,14 @@ impl Objects {
     }
 
     pub fn delete(&self, path: &str) -> Value {
-        self.0.lock().unwrap().remove(path).unwrap()
+        let mut objects = self.0.lock().unwrap();
+        let object = objects.remove(path).unwrap();
+        self.1
+            .deleted
+            .lock()
+            .unwrap()
+            .push((path.to_owned(), object.clone()));
+        object
     }
 
     pub fn cordon(&self, node: &Node, is_cordoned: bool) {
@@ -90,11 +103,20 @@ impl Objects {
 impl ApiServer for Objects {
     async fn answer(&self, method: &str, url: &str, body: &[u8]) -> Option<(u16, Value)> {
         let (path, query) = url.split_once('?').unwrap_or((url, ""));
-        if query.contains("watch=true") {
-            return std::future::pending().await;
+        self.1
+            .requests
+            .lock()
+            .unwrap()
+            .push(format!("{method} {url}"));
+        if method == "GET"
+            && path == NODES
+            && query.contains("labelSelector")
+            && !query.contains("watch=true")
+        {
+            return Some((200, self.list_nodes(true)));
         }
-        if method == "GET" && path == NODES {
-            return Some((200, self.list_nodes(query.contains("labelSelector"))));
+        if method == "GET" && (path == NODES || query.contains("fieldSelector")) {
+            return Some((200, self.list_or_watch(path, query).await));
         }
         let mut objects = self.0.lock().unwrap();
         if method == "GET" {
