@@ -10,6 +10,7 @@
 //! * [`record`]: any value of these two as one typed [`Record`], by its key.
 //! * [`identity_split`], [`validate`]: numbering and what a cluster may claim.
 //! * [`stand_in`]: addresses for pods of clusters with the same pod range.
+//! * [`Endpoint`]: the host and port of a server.
 //! * [`reach`]: how two clusters reach each other.
 //! * [`roster`]: the members of a mesh, and the token with which a cluster joins.
 //! * [`ledger`]: the allocations that nodes remember for a store that loses them.
@@ -29,6 +30,7 @@ pub mod connector;
 mod denial;
 pub mod document;
 pub mod encryption;
+mod endpoint;
 pub mod exclusions;
 pub mod hubble_json;
 pub mod identity_split;
@@ -49,6 +51,7 @@ pub mod srv6;
 pub mod stand_in;
 pub mod validate;
 
+pub use endpoint::Endpoint;
 #[cfg(feature = "grpc")]
 pub use generated::{HUBBLE_DESCRIPTOR_SET, spiffe};
 pub use generated::{etcd, facts, hubble, otlp, tetragon};

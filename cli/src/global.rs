@@ -5,6 +5,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use clap::builder::{EnumValueParser, TypedValueParser as _};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
+use clustermesh_api::Endpoint;
 use clustermesh_kubernetes_admin::access::{Access, Target};
 use tokio::sync::OnceCell;
 
@@ -153,11 +154,7 @@ pub fn wants_yaml(matches: &ArgMatches) -> bool {
 
 /// As the server checks it.
 pub fn parse_replica_url(text: &str) -> Result<String, String> {
-    let rest = text.strip_prefix("https://").unwrap_or_default();
-    let is_url = rest.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port > 0)
-    });
-    if is_url {
+    if Endpoint::of_url(text).is_some_and(|endpoint| endpoint.port != 0) && !text.ends_with('/') {
         Ok(text.to_owned())
     } else {
         Err("it is not https://HOST:PORT".to_owned())

@@ -6,6 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::bail;
+use clustermesh_api::Endpoint;
 use clustermesh_client::enrolment::{Enrolling, enrol};
 use clustermesh_process::dial;
 use clustermesh_process::proxy::Proxy;
@@ -16,21 +17,11 @@ use crate::settings;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn host_and_port(url: &str) -> Option<(&str, u16)> {
-    let authority = url.strip_prefix("https://")?.trim_end_matches('/');
-    let (host, port) = authority.rsplit_once(':')?;
-    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
-}
-
 /// Returns the `HOST:PORT` that this machine dials for `url`: its proxy, or else the server.
 pub fn first_hop(url: &str) -> Option<String> {
-    let (host, port) = host_and_port(url)?;
+    let Endpoint { host, port } = Endpoint::of_url(url)?;
     let hop = dial::proxy().and_then(|proxy| proxy.hop(host, port).ok().flatten());
-    Some(match hop {
-        Some(hop) => hop.address,
-        None if host.contains(':') => format!("[{host}]:{port}"),
-        None => format!("{host}:{port}"),
-    })
+    Some(hop.map_or_else(|| Endpoint { host, port }.to_string(), |hop| hop.address))
 }
 
 /// Uses the environment's proxy for `url`. Many hosts have one only for the internet, so a refusal leaves a direct way open.
@@ -39,7 +30,7 @@ pub fn first_hop(url: &str) -> Option<String> {
 /// The server does not answer directly, and the proxy's URL or its credentials are wrong. Waiting would not help.
 pub async fn choose(url: &str) -> anyhow::Result<()> {
     let proxy = Proxy::new(None, None, |name| std::env::var(name).ok());
-    let (Some(proxy), Some((host, port))) = (proxy, host_and_port(url)) else {
+    let (Some(proxy), Some(Endpoint { host, port })) = (proxy, Endpoint::of_url(url)) else {
         return Ok(());
     };
     if matches!(proxy.hop(host, port), Ok(None)) {

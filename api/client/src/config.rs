@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
+use clustermesh_api::Endpoint;
 use clustermesh_process::TlsPaths;
-use http::{Uri, uri::Scheme};
 use rustls_pki_types::ServerName;
 
 /// Most endpoints of one cluster.
@@ -42,7 +42,7 @@ pub enum ConfigError {
 
 /// One checked endpoint.
 #[derive(Clone, Debug)]
-pub(crate) struct Endpoint {
+pub(crate) struct Target {
     pub url: String,
     pub host: String,
     pub port: u16,
@@ -51,7 +51,7 @@ pub(crate) struct Endpoint {
 }
 
 impl ClientConfig {
-    pub(crate) fn check(&self) -> Result<Vec<Endpoint>, ConfigError> {
+    pub(crate) fn check(&self) -> Result<Vec<Target>, ConfigError> {
         if self.endpoints.is_empty() || self.endpoints.len() > MAX_ENDPOINTS {
             return Err(ConfigError::EndpointCount(self.endpoints.len()));
         }
@@ -61,37 +61,25 @@ impl ClientConfig {
             .collect()
     }
 
-    pub(crate) fn check_endpoint(&self, url: &str) -> Result<Endpoint, ConfigError> {
-        let malformed = || ConfigError::Malformed(url.to_owned());
-        let uri: Uri = url.parse().map_err(|_| malformed())?;
-        let host = uri
-            .host()
-            .ok_or_else(malformed)?
-            .trim_matches(['[', ']'])
-            .to_owned();
-        let port = uri.port_u16().ok_or_else(malformed)?;
-        if uri.path().len() > 1 || uri.query().is_some() {
-            return Err(malformed());
-        }
-        let tls_name = if uri.scheme() == Some(&Scheme::HTTPS) {
+    pub(crate) fn check_endpoint(&self, url: &str) -> Result<Target, ConfigError> {
+        let Endpoint { host, port } =
+            Endpoint::of_client_url(url).ok_or_else(|| ConfigError::Malformed(url.to_owned()))?;
+        let tls_name = if url.starts_with("https://") {
             if self.tls.is_none() {
                 return Err(ConfigError::MissingTls(url.to_owned()));
             }
-            let name = self.server_name.as_deref().unwrap_or(&host);
+            let name = self.server_name.as_deref().unwrap_or(host);
             let name =
                 ServerName::try_from(name).map_err(|_| ConfigError::ServerName(name.to_owned()))?;
             Some(name.to_owned())
-        } else if uri.scheme() == Some(&Scheme::HTTP) {
-            if !is_loopback(&host) {
-                return Err(ConfigError::Plaintext(url.to_owned()));
-            }
+        } else if is_loopback(host) {
             None
         } else {
-            return Err(malformed());
+            return Err(ConfigError::Plaintext(url.to_owned()));
         };
-        Ok(Endpoint {
+        Ok(Target {
             url: url.to_owned(),
-            host,
+            host: host.to_owned(),
             port,
             tls_name,
         })

@@ -25,7 +25,7 @@ use tracing::{debug, info};
 
 use crate::{
     ClientError, ConfigError, ConnectError, Route, Transport,
-    config::{ClientConfig, Endpoint},
+    config::{ClientConfig, Target},
     failure::classify,
 };
 
@@ -51,7 +51,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 pub(crate) struct Connector {
     /// The configuration that the client was made with. Its endpoints may have been replaced since.
     config: ClientConfig,
-    endpoints: Mutex<Arc<[Endpoint]>>,
+    endpoints: Mutex<Arc<[Target]>>,
     tls: Option<ClientTls>,
     route: Option<Arc<dyn Route>>,
     state: Mutex<State>,
@@ -151,7 +151,7 @@ impl Connector {
         })
     }
 
-    fn endpoints(&self) -> Arc<[Endpoint]> {
+    fn endpoints(&self) -> Arc<[Target]> {
         self.endpoints.lock().clone()
     }
 
@@ -276,7 +276,7 @@ impl Connector {
         Err(NoEndpoint(reasons))
     }
 
-    async fn connect_to(&self, endpoint: &Endpoint) -> io::Result<Box<dyn Transport>> {
+    async fn connect_to(&self, endpoint: &Target) -> io::Result<Box<dyn Transport>> {
         let stream: Box<dyn Transport> = match &self.route {
             Some(route) => route.open(&endpoint.host, endpoint.port).await?,
             None => {

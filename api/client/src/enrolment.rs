@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use clustermesh_api::Endpoint;
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::files::install;
 use clustermesh_process::tls::strangers::stranger_config;
@@ -31,7 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Channel, Endpoint as ChannelSettings};
 use tracing::{info, warn};
 
 use crate::failure::classify;
@@ -242,10 +243,8 @@ fn late(asking: &Enrolling, limit: Duration) -> ClientError {
 
 /// Connects to the server. Returns `None` if that takes the connection, but does not finish the handshake.
 async fn connect(asking: &Enrolling) -> Result<Option<TlsStream<TcpStream>>, ClientError> {
-    let malformed = || ConfigError::Malformed(asking.url.clone());
-    let uri: Uri = asking.url.parse().map_err(|_| malformed())?;
-    let host = uri.host().ok_or_else(malformed)?.trim_matches(['[', ']']);
-    let port = uri.port_u16().ok_or_else(malformed)?;
+    let Endpoint { host, port } =
+        Endpoint::of_url(&asking.url).ok_or_else(|| ConfigError::Malformed(asking.url.clone()))?;
     let name = ServerName::try_from(host.to_owned())
         .map_err(|_| ConfigError::ServerName(host.to_owned()))?;
     let tls = TlsConnector::from(Arc::new(stranger_config(&asking.authority)?));
@@ -285,7 +284,7 @@ pub(crate) async fn channel(
         std::future::ready(connected.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
     });
     // `http` keeps tonic's own TLS out.
-    Endpoint::from_static("http://clustermesh")
+    ChannelSettings::from_static("http://clustermesh")
         .connect_with_connector(connect)
         .await
         .map_err(|error| {

@@ -4,7 +4,7 @@ use clustermesh_process::{ClientTls, Organisation, dial};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::config::Endpoint;
+use crate::config::Target;
 use crate::connector::CONNECT_TIMEOUT;
 use crate::{ClientConfig, ClientError};
 
@@ -36,7 +36,7 @@ pub async fn probe_servers(
     Ok(answering)
 }
 
-async fn probe(tls: ClientTls, cluster: String, endpoint: Endpoint) -> Option<String> {
+async fn probe(tls: ClientTls, cluster: String, endpoint: Target) -> Option<String> {
     let name = endpoint.tls_name?;
     let stream = dial::connect_server(&endpoint.host, endpoint.port).await;
     let connection = tls.connect(name, stream.ok()?).await.ok()?;

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_api::Endpoint;
 use clustermesh_process::proxy::Proxy;
 use clustermesh_process::tls::strangers::stranger_config;
 use clustermesh_process::{KnownAuthority, dial};
@@ -45,8 +46,7 @@ pub async fn admission(
     authority: &KnownAuthority,
     proxy: Option<&Proxy>,
 ) -> Result<AdmissionClient<Channel>, ClientError> {
-    let (host, port) = (entry_point.rsplit_once(':'))
-        .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse::<u16>().ok()?)))
+    let Endpoint { host, port } = Endpoint::of_authority(entry_point)
         .ok_or_else(|| ConfigError::Malformed(entry_point.to_owned()))?;
     let name = ServerName::try_from(server_name.to_owned())
         .map_err(|_| ConfigError::ServerName(server_name.to_owned()))?;

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use clustermesh_api::Endpoint;
 use clustermesh_client::{Route, Transport};
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::{ClientTls, TlsPaths};
@@ -53,9 +54,7 @@ pub struct Target {
 impl Target {
     /// Host and port. Form and scheme were checked before.
     pub fn host_and_port(&self) -> Option<(&str, u16)> {
-        let (_, authority) = self.url.split_once("://")?;
-        let (host, port) = authority.trim_end_matches('/').rsplit_once(':')?;
-        Some((host.trim_matches(['[', ']']), port.parse().ok()?))
+        Endpoint::of_client_url(&self.url).map(|endpoint| (endpoint.host, endpoint.port))
     }
 
     /// Name that the certificate must have.

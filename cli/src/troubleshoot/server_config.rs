@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_api::Endpoint;
 use clustermesh_process::TlsPaths;
 use serde::Deserialize;
 
@@ -111,10 +112,7 @@ impl ServerConfig {
 impl Peer {
     /// The server takes `HOST:PORT` too.
     pub fn urls(&self) -> Vec<String> {
-        let url = |endpoint: &String| match endpoint.starts_with("https://") {
-            true => endpoint.clone(),
-            false => format!("https://{endpoint}"),
-        };
+        let url = |text: &String| Endpoint::parse(text).map_or_else(|| text.clone(), Endpoint::url);
         self.endpoints.iter().map(url).collect()
     }
 }

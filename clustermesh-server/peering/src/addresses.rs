@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use clustermesh_api::Endpoint;
 use clustermesh_api::keys::ALLOC_PREFIX;
 use clustermesh_keyspace::reader::Reader;
 use clustermesh_rpc::v1::ServerAddresses;
@@ -15,7 +16,6 @@ use serde::{Deserialize, Serialize};
 /// A client takes no more.
 const ENDPOINTS_MAX: usize = 16;
 const NODES_MAX: usize = 64;
-const HOST_BYTES_MAX: usize = 253;
 
 /// The stored addresses of one peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,7 +105,8 @@ impl PeerAddresses {
     /// Whether the peer is known only by addresses that end with its nodes. With `moves`, its replicas' own addresses do.
     #[must_use]
     pub fn is_ephemeral(&self, dialled: &str, told: &ServerAddresses, moves: bool) -> bool {
-        let is_name = |url: &String| split(url).is_some_and(|(host, _)| address_of(host).is_none());
+        let is_name =
+            |url: &String| split(url).is_some_and(|endpoint| endpoint.address().is_none());
         !self.endpoints().iter().any(is_name)
             && self.replicas.contains(dialled)
             && (told.ephemeral || (moves && !self.advertised.contains(dialled)))
@@ -152,23 +153,20 @@ impl PeerAddresses {
     fn learn_replicas(&mut self, dialled: &str, announced: &[String]) {
         let announced = Vec::from_iter(announced.iter().filter_map(|url| split(url)));
         let endpoints = self.endpoints();
-        let known: Vec<(&str, u16)> = endpoints
+        let known: Vec<Endpoint<'_>> = endpoints
             .iter()
             .map(String::as_str)
             .chain([dialled])
             .filter_map(split)
             .collect();
-        let url = |host: &str, port: u16| format!("https://{host}:{port}");
-        let is_replica = |host: &str| announced.iter().any(|(other, _)| *other == host);
+        let is_replica =
+            |known: &&Endpoint<'_>| announced.iter().any(|other| other.host == known.host);
         if known.iter().any(|endpoint| announced.contains(endpoint)) {
+            self.replicas = announced.iter().map(|endpoint| endpoint.url()).collect();
+        } else if let Some(&Endpoint { port, .. }) = known.iter().rfind(is_replica) {
             self.replicas = announced
                 .iter()
-                .map(|(host, port)| url(host, *port))
-                .collect();
-        } else if let Some((_, entry_port)) = known.iter().rfind(|(host, _)| is_replica(host)) {
-            self.replicas = announced
-                .iter()
-                .map(|(host, _)| url(host, *entry_port))
+                .map(|endpoint| Endpoint { port, ..*endpoint }.url())
                 .collect();
         } else if !endpoints.iter().any(|endpoint| endpoint == dialled) {
             // A search has found it at an address that it does not announce.
@@ -180,48 +178,39 @@ impl PeerAddresses {
 /// Returns those of a peer's `urls` that may be dialled, if the peer is known by the URL `known`.
 #[must_use]
 pub fn usable(known: &str, urls: &[String]) -> Vec<String> {
-    let Some((known_host, _)) = split(known) else {
+    let Some(known) = split(known) else {
         return Vec::new();
     };
     urls.iter()
         .filter_map(|url| split(url))
-        .filter(|(host, _)| is_local(known_host) || !is_local(host))
+        .filter(|endpoint| is_local(known) || !is_local(*endpoint))
         // A name could resolve to anything.
-        .filter(|(host, _)| address_of(known_host).is_none() || address_of(host).is_some())
+        .filter(|endpoint| known.address().is_none() || endpoint.address().is_some())
         .take(ENDPOINTS_MAX)
-        .map(|(host, port)| format!("https://{host}:{port}"))
+        .map(Endpoint::url)
         .collect()
 }
 
 /// Returns host and port of a well-formed URL.
-fn split(url: &str) -> Option<(&str, u16)> {
-    let (host, port) = url
-        .strip_prefix("https://")?
-        .trim_end_matches('/')
-        .rsplit_once(':')?;
+fn split(url: &str) -> Option<Endpoint<'_>> {
+    let endpoint = Endpoint::of_url(url)?;
     // Resolvers read a host such as 2130706433 or 0x7f.1 as an address.
-    let is_name = host.len() <= HOST_BYTES_MAX
-        && host
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
-        && host.rsplit('.').next()?.starts_with(char::is_alphabetic);
-    (is_name || address_of(host).is_some()).then_some((host, port.parse().ok()?))
-}
-
-fn address_of(host: &str) -> Option<IpAddr> {
-    match host.strip_prefix('[') {
-        Some(rest) => Some(IpAddr::V6(rest.strip_suffix(']')?.parse().ok()?).to_canonical()),
-        None => host.parse().ok().map(IpAddr::V4),
-    }
+    let is_name = endpoint
+        .host
+        .rsplit('.')
+        .next()?
+        .starts_with(char::is_alphabetic)
+        && !endpoint.host.contains('_');
+    (is_name || endpoint.address().is_some()).then_some(endpoint)
 }
 
 /// Whether the host would mean our own machine or link.
-fn is_local(host: &str) -> bool {
-    match address_of(host) {
+fn is_local(endpoint: Endpoint<'_>) -> bool {
+    match endpoint.address().map(|address| address.to_canonical()) {
         Some(address) if address.is_loopback() || address.is_unspecified() => true,
         Some(IpAddr::V4(address)) => address.is_link_local(),
         Some(IpAddr::V6(address)) => address.is_unicast_link_local(),
-        None => host.eq_ignore_ascii_case("localhost"),
+        None => endpoint.host.eq_ignore_ascii_case("localhost"),
     }
 }
 

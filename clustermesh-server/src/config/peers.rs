@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use clustermesh_api::Endpoint;
 use clustermesh_api::limits::MAX_PEERS;
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::reach::{Access, Reach, Via, reach};
@@ -257,14 +258,6 @@ impl Config {
 }
 
 fn check_endpoint(endpoint: &str) -> Result<(), String> {
-    let rest = endpoint.trim_prefix("https://");
-    let authority: http::uri::Authority = rest
-        .parse()
-        .map_err(|_| format!("{endpoint:?} is not host:port"))?;
-    if authority.port_u16().is_none() || authority.host().is_empty() {
-        return Err(format!(
-            "{endpoint:?} needs a host and a port, as in \"c2.example.net:2379\""
-        ));
-    }
-    Ok(())
+    let malformed = || format!("{endpoint:?} is not host:port, as in \"c2.example.net:2379\"");
+    Endpoint::parse(endpoint).map(drop).ok_or_else(malformed)
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clustermesh_api::Endpoint;
 use clustermesh_process::TlsPaths;
 use clustermesh_raft::{InitialMember, Start};
 use serde::{Deserialize, Serialize};
@@ -214,7 +215,7 @@ impl ReplicaSection {
 }
 
 pub(super) fn check_url(url: &str) -> Result<(), String> {
-    if scheme_of(url).is_some_and(|scheme| scheme == "https") {
+    if Endpoint::of_url(url).is_some() && !url.ends_with('/') {
         return Ok(());
     }
     Err(format!("{url:?} is not https://HOST:PORT"))
@@ -222,17 +223,8 @@ pub(super) fn check_url(url: &str) -> Result<(), String> {
 
 /// Clients of this machine may come in clear.
 pub(super) fn check_client_url(url: &str) -> Result<(), String> {
-    if scheme_of(url).is_some_and(|scheme| scheme == "https" || scheme == "http") {
+    if Endpoint::of_client_url(url).is_some() && !url.ends_with('/') {
         return Ok(());
     }
     Err(format!("{url:?} is not https://HOST:PORT"))
-}
-
-/// The scheme of an address that has a host and a port, and nothing else.
-fn scheme_of(url: &str) -> Option<String> {
-    let uri: http::Uri = url.parse().ok()?;
-    let is_root = uri.path() == "/" || uri.path().is_empty();
-    (uri.port_u16().is_some() && is_root && !url.ends_with('/'))
-        .then(|| uri.scheme_str().map(str::to_owned))
-        .flatten()
 }

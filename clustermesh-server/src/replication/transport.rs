@@ -223,11 +223,11 @@ struct Dial {
 impl Dial {
     fn new(url: &str, tls: ClientTls) -> Result<Self, String> {
         let malformed = || format!("{url:?} is not https://HOST:PORT");
-        let uri: Uri = url.parse().map_err(|_| malformed())?;
-        let host = uri.host().ok_or_else(malformed)?.trim_matches(['[', ']']);
+        let clustermesh_api::Endpoint { host, port } =
+            clustermesh_api::Endpoint::of_url(url).ok_or_else(malformed)?;
         Ok(Self {
             host: host.to_owned(),
-            port: uri.port_u16().ok_or_else(malformed)?,
+            port,
             name: ServerName::try_from(host.to_owned()).map_err(|_| malformed())?,
             tls,
         })

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use clustermesh_api::Endpoint;
 use nix::errno::Errno;
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
@@ -102,10 +103,9 @@ impl Socket {
     /// # Errors
     /// The name cannot be resolved, or this machine lacks the address family.
     pub async fn towards(endpoint: &str) -> io::Result<(Self, Flow)> {
-        let host = endpoint
-            .trim_start_matches("https://")
-            .trim_end_matches('/');
-        let addresses: Vec<SocketAddr> = lookup_host(host).await?.collect();
+        let Endpoint { host, port } =
+            Endpoint::parse(endpoint.trim_suffix('/')).ok_or(io::ErrorKind::InvalidInput)?;
+        let addresses: Vec<SocketAddr> = lookup_host((host, port)).await?.collect();
         let remote = addresses.get(rand::random_range(0..addresses.len().max(1)));
         let (remote, local) = (*remote.ok_or(io::ErrorKind::NotFound)?, None);
         let any: IpAddr = match remote {

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use clustermesh_api::Endpoint;
 use clustermesh_api::facts::Membership;
 use serde::{Deserialize, Serialize};
 
@@ -75,13 +76,13 @@ impl Learnt {
         let known = [&self.seeds, &self.replicas, &self.endpoints];
         let mut all: BTreeSet<String> = known.into_iter().flatten().cloned().collect();
         // The name by which VMs join outlives the replicas' addresses.
-        if let Some((host, _)) = split_port(&self.enrolment_url) {
-            let named = self
+        if let Some(enrolment) = Endpoint::of_url(&self.enrolment_url) {
+            // The enrolment port shows the server's certificate too, but takes no session.
+            let ports = self
                 .ports()
                 .into_iter()
-                .map(|port| format!("{host}:{port}"));
-            // The enrolment port shows the server's certificate too, but takes no session.
-            all.extend(named.filter(|url| url != self.enrolment_url.trim_end_matches('/')));
+                .filter(|port| *port != enrolment.port);
+            all.extend(ports.map(|port| Endpoint { port, ..enrolment }.url()));
         }
         all.into_iter().collect()
     }
@@ -99,7 +100,8 @@ impl Learnt {
 
     fn ports(&self) -> BTreeSet<u16> {
         let urls = self.seeds.iter().chain(&self.replicas);
-        urls.filter_map(|url| Some(split_port(url)?.1)).collect()
+        urls.filter_map(|url| Some(Endpoint::of_url(url)?.port))
+            .collect()
     }
 
     /// Whether an answer at `url` decides the choice, so that nothing needs a probe.
@@ -132,24 +134,18 @@ impl Learnt {
     /// that answer.
     #[must_use]
     pub fn enrolment_urls(&self, answering: &[String]) -> Vec<String> {
-        let Some((_, port)) = split_port(&self.enrolment_url) else {
+        let Some(Endpoint { port, .. }) = Endpoint::of_url(&self.enrolment_url) else {
             return Vec::new();
         };
         let mut urls = vec![self.enrolment_url.clone()];
-        for (host, _) in answering.iter().filter_map(|url| split_port(url)) {
-            let url = format!("{host}:{port}");
+        for server in answering.iter().filter_map(|url| Endpoint::of_url(url)) {
+            let url = Endpoint { port, ..server }.url();
             if !urls.contains(&url) {
                 urls.push(url);
             }
         }
         urls
     }
-}
-
-/// Splits a URL into `https://HOST` and its port.
-fn split_port(url: &str) -> Option<(&str, u16)> {
-    let (host, port) = url.trim_end_matches('/').rsplit_once(':')?;
-    Some((host, port.parse().ok()?))
 }
 
 #[cfg(test)]

@@ -440,17 +440,11 @@ fn server_ports(config: &Config) -> Vec<u16> {
             .server
             .endpoints
             .iter()
-            .filter_map(|url| port_of(url)),
+            .filter_map(|url| Some(clustermesh_api::Endpoint::of_client_url(url)?.port)),
     );
     ports.sort_unstable();
     ports.dedup();
     ports
-}
-
-/// The port of `https://HOST:PORT`.
-fn port_of(url: &str) -> Option<u16> {
-    let (_, port) = url.trim_end_matches('/').rsplit_once(':')?;
-    port.parse().ok()
 }
 
 #[cfg(test)]
@@ -604,6 +598,5 @@ mod tests {
         let api_server = "ct original ip daddr 192.0.2.6 accept\n";
         let rest = "ip daddr 10.1.1.5 accept\ncounter drop\n}\n";
         assert_eq!(judged, [api_server, rest].concat(), "{text}");
-        assert_eq!(port_of("https://192.0.2.1:12379/"), Some(12_379));
     }
 }

@@ -3,8 +3,9 @@
 pub mod accepted;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
+use clustermesh_api::Endpoint;
 use clustermesh_api::reach::{Access, Via};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -86,8 +87,7 @@ pub fn server_name(cluster: &str) -> String {
 /// The address in a server's URL; `None` if it has a name.
 #[must_use]
 pub fn host(url: &str) -> Option<IpAddr> {
-    let address: SocketAddr = url.strip_prefix("https://")?.parse().ok()?;
-    Some(address.ip())
+    Endpoint::of_url(url)?.address()
 }
 
 /// Name, number and addresses of a cluster.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use anyhow::{Context as _, Result, bail};
+use clustermesh_api::Endpoint;
 use clustermesh_api::roster::{Member, ROSTER_KEY, Relation, Roster};
 use clustermesh_client::{ClientConfig, TlsPaths, probe_servers, referral};
 use clustermesh_kubernetes_admin::cluster::{self, Said as _};
@@ -24,7 +25,7 @@ use serde::Deserialize;
 use serde_json::json;
 use toml::Table;
 
-use super::enrolment::{ACCOUNT_FOLDER, url};
+use super::enrolment::ACCOUNT_FOLDER;
 use super::{ServerArgs, peers, replace, section, snapshots};
 
 /// Each may take a hundred sockets.
@@ -114,7 +115,11 @@ pub(super) async fn configure(
     table: &mut Table,
 ) -> Result<()> {
     let url = match &args.giving.api_host {
-        Some(host) => url(host, args.giving.api_port),
+        Some(host) => Endpoint {
+            host,
+            port: args.giving.api_port,
+        }
+        .url(),
         None => kube::Config::infer().await?.cluster_url.to_string(),
     };
     let settings: [(&str, toml::Value); 3] = [
@@ -305,7 +310,7 @@ async fn candidates(name: &str, peer: &Peer, records: &Records) -> BTreeSet<Stri
         && !peer.relay
     {
         let nodes = Vec::from_iter(known.nodes());
-        let port = first.rsplit(':').next().unwrap_or_default().parse::<u16>();
+        let port = Endpoint::parse(first).map(|endpoint| endpoint.port);
         let mut asked = Vec::new();
         for node in nodes {
             urls.extend(port.iter().map(|port| cluster::endpoint(node, *port)));

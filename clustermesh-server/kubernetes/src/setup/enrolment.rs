@@ -1,10 +1,10 @@
 //! Certificates of the chart's pods: they show their projected service-account token to the server's enrolment service.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_api::Endpoint;
 use clustermesh_ca::Certificate;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol};
 use clustermesh_kubernetes_admin::cluster::{
@@ -91,14 +91,6 @@ pub(super) fn add_control_port(encryption: &mut Table, default: &[u16], port: u1
     Ok(())
 }
 
-/// `https://HOST:PORT` for a name or an address.
-pub(super) fn url(host: &str, port: u16) -> String {
-    match host.parse() {
-        Ok(address) => format!("https://{}", SocketAddr::new(address, port)),
-        Err(_) => format!("https://{host}:{port}"),
-    }
-}
-
 /// Completes the server's configuration so that it signs with the cluster's CA.
 pub(super) fn serve(args: &ServerArgs, listen: &str, table: &mut Table) -> Result<()> {
     let giving = &args.giving;
@@ -114,7 +106,15 @@ pub(super) fn serve(args: &ServerArgs, listen: &str, table: &mut Table) -> Resul
     let account = |name: &str| format!("system:serviceaccount:{}:{name}", args.namespace);
     let own = |file: &str| path_value(&Path::new(ACCOUNT_FOLDER).join(file));
     let settings: [(&str, Value); 9] = [
-        ("url", url(host, giving.api_port).into()),
+        (
+            "url",
+            Endpoint {
+                host,
+                port: giving.api_port,
+            }
+            .url()
+            .into(),
+        ),
         ("ca", own("ca.crt")),
         ("token_file", own("token")),
         ("audience", AUDIENCE.into()),

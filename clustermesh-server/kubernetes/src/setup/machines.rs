@@ -4,10 +4,11 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::Result;
+use clustermesh_api::Endpoint;
 use clustermesh_kubernetes_admin::settings::apply_defaults;
 use toml::Table;
 
-use super::enrolment::{add_control_port, url};
+use super::enrolment::add_control_port;
 use super::{ServerArgs, path_value, replace, section, settings};
 
 /// The program that machines fetch, in the image.
@@ -57,9 +58,14 @@ pub(super) fn admit(args: &ServerArgs, address: IpAddr, table: &mut Table) -> Re
     enrolment.insert("program".to_owned(), path_value(Path::new(PROGRAM)));
     let host = args.machines.machines_host.clone();
     let host = host.unwrap_or_else(|| address.to_string());
-    enrolment
-        .entry("url")
-        .or_insert_with(|| url(&host, args.giving.enrolment_port).into());
+    enrolment.entry("url").or_insert_with(|| {
+        Endpoint {
+            host: &host,
+            port: args.giving.enrolment_port,
+        }
+        .url()
+        .into()
+    });
     Ok(())
 }
 
@@ -239,7 +245,7 @@ mod tests {
             ("198.51.100.1", "https://198.51.100.1:1"),
             ("2001:db8::1", "https://[2001:db8::1]:1"),
         ] {
-            assert_eq!(url(host, 1), expected);
+            assert_eq!(Endpoint { host, port: 1 }.url(), expected);
         }
     }
 }

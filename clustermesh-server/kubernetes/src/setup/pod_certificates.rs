@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
+use clustermesh_api::Endpoint;
 use clustermesh_ca::{Profile, Subject};
 use clustermesh_kubernetes_admin::certificates::{Pair, issue_for_pod};
 use clustermesh_kubernetes_admin::cluster;
@@ -47,13 +48,7 @@ pub(super) fn entry_hosts(server: &toml::Table) -> Vec<String> {
         .get("advertise")
         .filter(|_| enrolment_has(server, "entry_point"));
     let endpoints = endpoints.and_then(|table| table.get("endpoints")?.as_array());
-    let host = |endpoint: &toml::Value| {
-        let (host, _) = endpoint
-            .as_str()?
-            .trim_start_matches("https://")
-            .rsplit_once(':')?;
-        Some(host.trim_matches(['[', ']']).to_owned())
-    };
+    let host = |text: &toml::Value| Some(Endpoint::parse(text.as_str()?)?.host.to_owned());
     endpoints.into_iter().flatten().filter_map(host).collect()
 }
 

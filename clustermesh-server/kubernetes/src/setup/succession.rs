@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
+use clustermesh_api::Endpoint;
 use clustermesh_client::probe_servers;
 use clustermesh_kubernetes_admin::cluster::{self, CA, Said as _};
 use clustermesh_kubernetes_core::group::{Group, State, Upkeep};
@@ -194,7 +195,9 @@ async fn reconcile(client: &Client, args: &ServerArgs) -> Result<()> {
         .and_then(|replica| replica.get("peer_url")?.as_str());
     let url = url.context("server.toml lacks replica.peer_url")?;
     let args = &ServerArgs {
-        peer_port: url.rsplit(':').next().unwrap_or_default().parse()?,
+        peer_port: Endpoint::of_url(url)
+            .context("replica.peer_url is malformed")?
+            .port,
         ..args.clone()
     };
     let Some(mut seats) = Seats::read(client, args).await? else {

@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use clustermesh_api::Endpoint;
 use clustermesh_api::limits::{MAX_ENTRY_POINTS, MAX_MEMBER_BUNDLE_BYTES, MAX_VALUE_BYTES};
 use clustermesh_api::names::{check_cluster_name, check_dns_label};
 use clustermesh_api::roster::Incarnation;
@@ -40,11 +41,7 @@ pub struct Card {
 impl Card {
     pub(super) fn check(&self) -> Result<(), RosterError> {
         let is_entry_point = |text: &String| {
-            let is_host = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte);
-            text.len() <= ENTRY_POINT_BYTES_MAX
-                && text.rsplit_once(':').is_some_and(|(host, port)| {
-                    !host.is_empty() && host.bytes().all(is_host) && port.parse::<u16>().is_ok()
-                })
+            text.len() <= ENTRY_POINT_BYTES_MAX && Endpoint::of_authority(text).is_some()
         };
         if !(1..=MAX_MEMBER_BUNDLE_BYTES).contains(&self.bundle.len()) {
             return Err(RosterError::Invalid(format!(

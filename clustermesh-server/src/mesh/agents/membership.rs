@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_api::Endpoint;
 use clustermesh_mesh::rollout::Batch;
 use clustermesh_process::TaskGroup;
 use clustermesh_rpc::v1::Membership;
@@ -122,9 +123,12 @@ pub fn server_urls(store: &Store, enrolment_url: Option<&str>, client_port: u16)
     if !announced.is_empty() {
         return announced;
     }
-    let url = enrolment_url.and_then(|url| url.parse::<http::Uri>().ok());
-    let host = url.as_ref().and_then(http::Uri::host);
-    host.map(|host| format!("https://{host}:{client_port}"))
-        .into_iter()
-        .collect()
+    let enrolment = enrolment_url.and_then(Endpoint::of_url);
+    Vec::from_iter(enrolment.map(|endpoint| {
+        Endpoint {
+            port: client_port,
+            ..endpoint
+        }
+        .url()
+    }))
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use clustermesh_api::Endpoint;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, Node};
 use clustermesh_client::{Client, ClientConfig, ClientError, Route, referral};
@@ -144,7 +145,6 @@ pub(super) fn nodes(store: &Store, peer: &str) -> [Vec<IpAddr>; 2] {
 
 /// The server has the same port on every node.
 fn endpoint(known: &[String], address: IpAddr) -> Option<String> {
-    let port = |url: &String| url.rsplit_once(':')?.1.parse::<u16>().ok();
-    let port = known.iter().find_map(port)?;
+    let port = known.iter().find_map(|url| Endpoint::parse(url))?.port;
     Some(format!("https://{}", SocketAddr::new(address, port)))
 }

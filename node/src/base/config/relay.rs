@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, ensure};
+use clustermesh_api::Endpoint;
 use clustermesh_api::names::check_dns_subdomain;
 use serde::{Deserialize, Serialize};
 
@@ -65,10 +66,7 @@ impl Relay {
 }
 
 fn port_of(address: &str) -> Option<u16> {
-    let (host, port) = address.rsplit_once(':')?;
-    port.parse()
-        .ok()
-        .filter(|port| *port != 0 && !host.is_empty())
+    Some(Endpoint::of_authority(address)?.port).filter(|port| *port != 0)
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! The underlay: devices, addresses and paths that lead to other nodes, and the packet size that they leave for pods.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{bail, ensure};
+use clustermesh_api::Endpoint;
 use clustermesh_node_core::UnderlayPath;
 use rtnetlink::Handle;
 
@@ -87,11 +88,12 @@ async fn configured_devices(handle: &Handle, config: &Config) -> anyhow::Result<
 /// Returns the device from whose address this host reaches its server, if that can be an underlay. Servers that the
 /// configuration names by DNS do not count.
 pub async fn device_to_server(handle: &Handle, config: &Config) -> Option<Link> {
-    let server = config.server.endpoints.iter().find_map(|endpoint| {
-        let (_, authority) = endpoint.split_once("://")?;
-        authority.trim_end_matches('/').parse::<SocketAddr>().ok()
-    })?;
-    let source = netlink::route_to(handle, None, server.ip()).await?.source?;
+    let server = config
+        .server
+        .endpoints
+        .iter()
+        .find_map(|url| Endpoint::of_client_url(url)?.address())?;
+    let source = netlink::route_to(handle, None, server).await?.source?;
     let link = netlink::link_by_name(handle, &device_with(source)?)
         .await
         .ok()??;

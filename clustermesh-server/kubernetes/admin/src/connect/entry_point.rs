@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_api::Endpoint;
 use clustermesh_kubernetes_core::entry_point::SERVICE;
 use k8s_openapi::api::core::v1::{Event, Node, Service};
 use kube::api::ListParams;
@@ -156,11 +157,9 @@ async fn public_nodes(client: &Client, with_others: bool) -> Result<Vec<Node>> {
 
 /// A server would not start with a malformed endpoint.
 fn given(address: &str) -> Option<String> {
-    let (host, port) = address.rsplit_once(':')?;
-    let host = host.trim_matches(['[', ']']);
-    rustls::pki_types::ServerName::try_from(host).ok()?;
-    let port = port.parse::<u16>().ok().filter(|port| *port != 0)?;
-    Some(url(host, port.into()))
+    let endpoint = Endpoint::of_authority(address).filter(|endpoint| endpoint.port != 0)?;
+    rustls::pki_types::ServerName::try_from(endpoint.host).ok()?;
+    Some(endpoint.url())
 }
 
 fn of_load_balancer(service: &Service) -> Option<Vec<String>> {
@@ -188,19 +187,12 @@ fn of_nodes(nodes: &[Node], port: i32) -> Option<Vec<String>> {
 }
 
 fn urls<'a>(hosts: impl Iterator<Item = &'a String>, port: i32) -> Option<Vec<String>> {
+    let port = port.try_into().ok()?;
     let urls: Vec<String> = hosts
         .take(ENDPOINTS_MAX)
-        .map(|host| url(host, port))
+        .map(|host| Endpoint { host, port }.url())
         .collect();
     (!urls.is_empty()).then_some(urls)
-}
-
-fn url(host: &str, port: i32) -> String {
-    if host.contains(':') {
-        format!("https://[{host}]:{port}")
-    } else {
-        format!("https://{host}:{port}")
-    }
 }
 
 /// Checks that `cluster` can meet `peer` at an entry point.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use clustermesh_api::Endpoint;
 use clustermesh_api::limits::MAX_PEERS;
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::reach::{Access, Reach, Via, reach};
@@ -214,7 +215,11 @@ pub(super) fn read_facts(
             "endpoints must have 1 to {ENDPOINTS_MAX} addresses"
         )));
     }
-    if let Some(wrong) = spec.endpoints.iter().find(|url| !is_of_server(url)) {
+    if let Some(wrong) = spec
+        .endpoints
+        .iter()
+        .find(|url| Endpoint::of_url(url).is_none() || url.ends_with('/'))
+    {
         return Err(invalid(format!(
             "endpoints: {wrong:?} is not https://HOST:PORT, without a slash at its end"
         )));
@@ -236,12 +241,6 @@ pub(super) fn read_facts(
         via: (!via.is_empty()).then(|| via.to_string()),
         ..Peer::default()
     })
-}
-
-/// Whether the URL has nothing but a host and a port. With any other, the server would not start.
-fn is_of_server(url: &str) -> bool {
-    let authority = url.strip_prefix("https://");
-    authority.is_some_and(|authority| !authority.contains(['/', '?', '#']))
 }
 
 fn read_ranges(field: &str, texts: &[String]) -> Result<Vec<IpNetwork>, Fault> {
