@@ -8,6 +8,7 @@ use http::uri::Scheme;
 use http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
 use ipnetwork::IpNetwork;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -173,16 +174,14 @@ fn is_exempt(exceptions: &str, host: &str, port: u16) -> bool {
 }
 
 fn parse(url: &str) -> Option<Hop> {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b':').remove(b'%');
     let rest = url.trim_prefix("http://");
     if rest.contains("://") {
         return None;
     }
     // After an unescaped `@`, `/` or `#`, the matcher would take a part of the password for the host, which messages name.
     let (user, host) = rest.split_at(rest.rfind('@').unwrap_or(0));
-    let user = String::from_iter(user.bytes().map(|byte| match byte {
-        b':' | b'%' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    }));
+    let user = utf8_percent_encode(user, ESCAPED);
     let matcher = Matcher::builder().all(format!("http://{user}{host}"));
     let any = Uri::from_static("https://localhost");
     let found = matcher.build_strict().ok()?.intercept(&any)?;

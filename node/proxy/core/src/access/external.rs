@@ -10,6 +10,7 @@ use http::header::{
 };
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::Denial;
 use crate::head::header_value;
@@ -77,13 +78,12 @@ impl Original {
 }
 
 pub(crate) fn escape(text: &str, into: &mut String) {
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            into.push(byte.into());
-        } else {
-            _ = write!(into, "%{byte:02X}");
-        }
-    }
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
+    into.extend(utf8_percent_encode(text, RESERVED));
 }
 
 /// Whether a header describes one message or connection, and so cannot move to another.

@@ -4,6 +4,7 @@ use clustermesh_api::manifest::{RouteMatch, RoutePath};
 use clustermesh_api::pattern::Pattern;
 use http::header::COOKIE;
 use http::{HeaderMap, HeaderName, Method, Request};
+use percent_encoding::percent_decode_str;
 use regex_syntax::ParserBuilder;
 use regex_syntax::hir::{Class, Hir, HirKind};
 
@@ -115,19 +116,9 @@ pub(super) fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterato
 
 /// The bytes of a query's name or value.
 fn decoded(text: &str) -> impl Iterator<Item = u8> {
-    let mut rest = text.as_bytes();
-    let digit = |byte: u8| u8::try_from(char::from(byte).to_digit(16)?).ok();
-    std::iter::from_fn(move || {
-        if let [b'%', high, low, after @ ..] = rest
-            && let Some((high, low)) = digit(*high).zip(digit(*low))
-        {
-            rest = after;
-            return Some(high * 16 + low);
-        }
-        let (first, after) = rest.split_first()?;
-        rest = after;
-        Some(if *first == b'+' { b' ' } else { *first })
-    })
+    text.split('+')
+        .flat_map(|part| std::iter::once(b' ').chain(percent_decode_str(part)))
+        .skip(1)
 }
 
 /// A text with which all matches of an expression begin, in lower case. It may be empty.
