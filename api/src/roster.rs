@@ -1,6 +1,6 @@
 //! The members of a mesh, as one cluster knows them.
 //!
-//! Servers derive a [`Roster`] from the founders' claims (`clustermesh_mesh::roster`), and their peers from the roster.
+//! Servers derive a [`Roster`] from the founders' claims (`clustermesh_decisions::roster`), and their peers from the roster.
 
 mod token;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub use token::{MeshToken, MeshTokenError};
 
-/// Value: `clustermesh_mesh::roster::Membership`. Nodes and peers cannot read it, and the copy in Kubernetes has it.
+/// Value: `clustermesh_decisions::roster::Membership`. Nodes and peers cannot read it, and the copy in Kubernetes has it.
 pub const ROSTER_KEY: &str = "clustermesh.io/alloc/roster";
 
 /// It is empty in a cluster that has never joined.

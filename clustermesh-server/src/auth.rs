@@ -21,7 +21,7 @@ use clustermesh_api::etcd::rpc::{Compare, RequestOp, TxnRequest, request_op};
 use clustermesh_api::keys::{ALLOC_PREFIX, CILIUM_PREFIX, COPIED_ADDRESSES_PREFIX, OWN_PREFIX};
 use clustermesh_api::limits::MAX_TXN_OPS;
 use clustermesh_core::auth::Access;
-use clustermesh_mesh::enrolment::NodeCertificate;
+use clustermesh_decisions::enrolment::NodeCertificate;
 use clustermesh_process::{CertificateSubject, Organisation};
 use tonic::Status;
 
@@ -111,7 +111,7 @@ struct Span {
 impl Span {
     fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();
-        let end = clustermesh_mesh::prefix_end(&start);
+        let end = clustermesh_decisions::prefix_end(&start);
         Self { start, end }
     }
 
@@ -154,8 +154,8 @@ impl Caller {
                 Span::prefix(CILIUM_PREFIX),
                 Span::between(OWN_PREFIX, ALLOC_PREFIX),
                 Span::between(
-                    clustermesh_mesh::prefix_end(ALLOC_PREFIX.as_bytes()),
-                    clustermesh_mesh::prefix_end(OWN_PREFIX.as_bytes()),
+                    clustermesh_decisions::prefix_end(ALLOC_PREFIX.as_bytes()),
+                    clustermesh_decisions::prefix_end(OWN_PREFIX.as_bytes()),
                 ),
             ]
             .into(),

@@ -17,7 +17,7 @@ mod store_copy;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use clustermesh_mesh::ClusterSettings;
+use clustermesh_decisions::ClusterSettings;
 use clustermesh_process::TlsPaths;
 use serde::{Deserialize, Serialize};
 

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use clustermesh_mesh::ClusterSettings;
+use clustermesh_decisions::ClusterSettings;
 use clustermesh_process::{ServerTls, TlsPaths};
 use clustermesh_rpc::v1::enrolment_server::EnrolmentServer;
 use clustermesh_rpc::v1::machines_server::MachinesServer;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use clustermesh_mesh::ClusterSettings;
+use clustermesh_decisions::ClusterSettings;
 use clustermesh_process::{
     AdminPages, AdminServer, ClientTls, DrainEnd, DrainTrigger, ServerTls, Startup, TaskGroup,
     Tasks, drain,

@@ -21,8 +21,8 @@ mod service;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::trust::{Kind, Roster, Seen, keys_of};
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::trust::{Kind, Roster, Seen, keys_of};
 use clustermesh_process::{ServerTls, TaskGroup};
 use clustermesh_rpc::v1::peer_status::State;
 use clustermesh_rpc::v1::trust_server::TrustServer;

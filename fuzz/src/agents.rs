@@ -4,13 +4,13 @@ use bytes::{Buf, Bytes};
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::mvcc::{Event, KeyValue};
 use clustermesh_api::{IdentitySplit, Record, RecordKey};
-use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::claims::{
+use clustermesh_decisions::allocate::Plan;
+use clustermesh_decisions::claims::{
     NodeMemo, SyncProgress, plan_delete_endpoint, plan_hello, plan_readiness, plan_sync,
     plan_upsert,
 };
-use clustermesh_mesh::manifests::plan_apply;
-use clustermesh_mesh::{MapReader, Reader, Step};
+use clustermesh_decisions::manifests::plan_apply;
+use clustermesh_decisions::{MapReader, Reader, Step};
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::kernel::tables::Tables;
 use clustermesh_node_core::progress::Position;

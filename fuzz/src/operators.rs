@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use clustermesh_api::manifest::Manifest;
-use clustermesh_mesh::MapReader;
-use clustermesh_mesh::manifests::plan_apply;
+use clustermesh_decisions::MapReader;
+use clustermesh_decisions::manifests::plan_apply;
 use clustermesh_node_core::endpoints::{chain, cni};
 use clustermesh_server::config::Config;
 

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use clustermesh_api::manifest::Decision;
 use clustermesh_api::{IdentitySplit, Record, RecordKey};
-use clustermesh_mesh::ClusterSettings;
-use clustermesh_mesh::MapReader;
-use clustermesh_mesh::peering::{CidrOwners, Overlap, Peer, PeerChange, PeerCopyState};
+use clustermesh_decisions::ClusterSettings;
+use clustermesh_decisions::MapReader;
+use clustermesh_decisions::peering::{CidrOwners, Overlap, Peer, PeerChange, PeerCopyState};
 
 const PEER: &str = "c2";
 

@@ -1,7 +1,7 @@
 //! An invitation, and a founder's claims.
 
 use clustermesh_api::roster::MeshToken;
-use clustermesh_mesh::roster::{Card, Claims, Invitation, Membership, Newcomer, RosterError};
+use clustermesh_decisions::roster::{Card, Claims, Invitation, Membership, Newcomer, RosterError};
 use clustermesh_rpc::v1::GroupLink;
 use clustermesh_rpc::v1::edit_roster_request::Edit;
 

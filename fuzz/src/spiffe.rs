@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use clustermesh_api::records::{JwtKey, SpiffeRoot};
 use clustermesh_ca::{Authority, DAY, JwtSigner};
-use clustermesh_mesh::peering::bundle::check_bundle;
+use clustermesh_decisions::peering::bundle::check_bundle;
 use clustermesh_node_core::spiffe::authority::AuthorityFix;
 use clustermesh_node_core::spiffe::jwt::validate;
 use clustermesh_node_core::spiffe::{Bundles, Der};

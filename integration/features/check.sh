@@ -40,7 +40,7 @@ independent() {
     refuse "$(grep -xE "$2" <<<"$linked" || true)" "$1 must not depend on these crates, because $3"
 }
 
-for crate in core mesh node-core cni-core kubernetes-core; do
+for crate in core decisions node-core cni-core kubernetes-core; do
     independent "clustermesh-$crate" 'tokio|kube-client' "it is pure"
 done
 for crate in server kubernetes cni; do
@@ -49,7 +49,7 @@ done
 for crate in core node-core kubernetes-core proxy; do
     independent "clustermesh-$crate" clustermesh-rpc "each edit of our own protobuf would rebuild it"
 done
-independent clustermesh-node clustermesh-mesh "each edit of the server's decisions would rebuild it"
+independent clustermesh-node 'clustermesh-(core|decisions|durable|history|https|raft|server)' "each edit of the server would rebuild it"
 independent clustermesh-cli clustermesh-kubernetes "each edit of the controller would rebuild it"
-independent clustermesh-integration 'clustermesh-(conditions|mesh|node-core)' "each edit there would rebuild the lab and all scenarios"
+independent clustermesh-integration 'clustermesh-(conditions|decisions|node-core)' "each edit there would rebuild the lab and all scenarios"
 exit "$status"

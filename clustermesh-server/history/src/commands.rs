@@ -1,9 +1,9 @@
 //! Describes the commands that change no manifest: edits of the roster, orders about the CA, and upgrades of VMs.
 
 use clustermesh_api::roster::ROSTER_KEY;
-use clustermesh_mesh::rollout::BATCH_KEY;
-use clustermesh_mesh::roster::Membership;
-use clustermesh_mesh::trust::{ORDERS_KEY, Orders};
+use clustermesh_decisions::rollout::BATCH_KEY;
+use clustermesh_decisions::roster::Membership;
+use clustermesh_decisions::trust::{ORDERS_KEY, Orders};
 use serde_json::{Map, Value, json};
 
 use crate::describe::Sides;
@@ -144,8 +144,8 @@ fn of_batch(batch: Value) -> Option<Described> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_mesh::roster::{Card, Invitation, Newcomer};
-    use clustermesh_mesh::trust::{Rotation, Skip, Stage};
+    use clustermesh_decisions::roster::{Card, Invitation, Newcomer};
+    use clustermesh_decisions::trust::{Rotation, Skip, Stage};
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use clustermesh_mesh::{Reader, Txn};
+use clustermesh_decisions::{Reader, Txn};
 use clustermesh_rpc::v1::{Conditions, PeerStatus, peer_status::State};
 use serde_json::{Value, json};
 
@@ -138,7 +138,7 @@ fn of_peer(old: Option<Value>, peer: &PeerStatus) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_mesh::MapReader;
+    use clustermesh_decisions::MapReader;
     use clustermesh_rpc::v1::{Condition, HistoryEntry};
 
     use super::*;

@@ -11,7 +11,6 @@ mod data_dir;
 mod enrolment;
 mod former_cni;
 mod forwarders;
-mod handover;
 #[cfg(test)]
 mod homes;
 mod machines;
@@ -22,6 +21,7 @@ mod peers;
 mod pod_certificates;
 mod pods;
 mod record;
+mod relocation;
 mod renewal;
 mod replicas;
 mod seats;
@@ -45,9 +45,9 @@ use tracing::info;
 
 pub use check::{CheckArgs, check, check_manifest};
 pub use enrolment::{AskingArgs, GivingArgs};
-pub use handover::hand_over;
 pub use machines::MachineArgs;
 pub use node::{NodeArgs, RemoveArgs, node, remove_cni};
+pub use relocation::hand_over;
 pub use renewal::{renew_node, renew_server, renew_ui};
 pub use server::{ServerArgs, server};
 pub use spiffe::SpiffeArgs;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::peering::access::is_delegate;
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::peering::access::is_delegate;
 use clustermesh_process::CertificateSubject;
 use clustermesh_process::identity::public_key_sha256;
 use rustls_pki_types::CertificateDer;

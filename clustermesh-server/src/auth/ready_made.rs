@@ -62,7 +62,7 @@ fn prefix(prefix: impl Into<Bytes>) -> Permission {
     let key = prefix.into();
     Permission {
         perm_type: Type::Read.into(),
-        range_end: clustermesh_mesh::prefix_end(&key),
+        range_end: clustermesh_decisions::prefix_end(&key),
         key,
     }
 }

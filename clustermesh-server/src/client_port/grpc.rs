@@ -12,8 +12,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_mesh::claims::ClaimError;
-use clustermesh_mesh::enrolment::{check_certificate, machine_name};
+use clustermesh_decisions::claims::ClaimError;
+use clustermesh_decisions::enrolment::{check_certificate, machine_name};
 use clustermesh_process::tick::tick;
 use http::{HeaderMap, Request, Response};
 use hyper::body::Frame;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clustermesh_api::manifest::DEFAULT_NAMESPACE;
 use clustermesh_api::names::check_dns_label;
-use clustermesh_mesh::enrolment::{Grant, check_grant};
+use clustermesh_decisions::enrolment::{Grant, check_grant};
 use serde::{Deserialize, Serialize};
 
 /// Issuers of one cluster.

@@ -15,7 +15,7 @@ use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::reach::{Access, Reach, Via, reach};
 use clustermesh_api::roster::{Incarnation, Member, Relation, Roster};
 use clustermesh_api::stand_in::check_accepted;
-use clustermesh_mesh::Tie;
+use clustermesh_decisions::Tie;
 use clustermesh_process::tls::member_name;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};

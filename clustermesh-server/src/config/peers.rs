@@ -8,7 +8,7 @@ use clustermesh_api::limits::MAX_PEERS;
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::reach::{Access, Reach, Via, reach};
 use clustermesh_api::stand_in::check_accepted;
-use clustermesh_mesh::AgreedRanges;
+use clustermesh_decisions::AgreedRanges;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 

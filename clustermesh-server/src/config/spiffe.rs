@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_api::records::TrustDomains;
-use clustermesh_mesh::spiffe::dns_name;
+use clustermesh_decisions::spiffe::dns_name;
 use http::Uri;
 use serde::{Deserialize, Serialize};
 

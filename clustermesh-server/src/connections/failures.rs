@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use clustermesh_mesh::enrolment::network_of;
+use clustermesh_decisions::enrolment::network_of;
 
 /// Failures that one address may have within [`WINDOW_MS`].
 const FAILURES_MAX: u32 = 10;

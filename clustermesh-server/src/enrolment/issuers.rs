@@ -1,8 +1,8 @@
 //! The clouds and CI systems whose signed tokens let machines in.
 
+use clustermesh_decisions::enrolment::EnrolmentError;
 use clustermesh_https::Proxy;
 use clustermesh_jwt::{JwtError, Token};
-use clustermesh_mesh::enrolment::EnrolmentError;
 use http::Uri;
 use sha2::{Digest, Sha256};
 use tonic::Status;

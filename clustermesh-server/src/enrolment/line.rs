@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_ca::Pair;
-use clustermesh_mesh::enrolment::{LineKey, line_key};
+use clustermesh_decisions::enrolment::{LineKey, line_key};
 use clustermesh_process::tls::strangers::pinned_config;
 use http::Response;
 use http_body_util::Full;

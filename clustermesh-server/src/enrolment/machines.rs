@@ -9,14 +9,14 @@ use clustermesh_api::names::check_dns_label;
 use clustermesh_api::records::{AddressType, Node, Session, SessionState};
 use clustermesh_client::JoinToken;
 use clustermesh_core::auth::Access;
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::enrolment::{
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::enrolment::{
     Approving, EnrolmentError, GROUP_EXPIRES_UNIX_MS, GROUP_FORGET_AFTER_SECONDS, Grant, Group,
     MACHINES_PREFIX, MAX_TOKEN_TTL_SECONDS, MAX_TOKEN_USES, MachineRecord, REQUEST_KEPT_MS,
     TokenRecord, approvals, machine_name, plan_approve, plan_create_group, plan_create_token,
     plan_deny, plan_expel_machine, plan_leave, plan_revoke_token, requests, tokens,
 };
-use clustermesh_mesh::rollout::{self, Batch, Offer, RolloutError};
+use clustermesh_decisions::rollout::{self, Batch, Offer, RolloutError};
 use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority, key_sha256};
 use clustermesh_rpc::v1::machine::State;
 use clustermesh_rpc::v1::machines_server::Machines;

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use clustermesh_client::enrolment::program::sha256;
-use clustermesh_mesh::rollout::Offer;
+use clustermesh_decisions::rollout::Offer;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::{Full, StreamBody};
 use hyper::body::Frame;

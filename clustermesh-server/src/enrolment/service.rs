@@ -7,13 +7,13 @@ use std::time::{Duration, SystemTime};
 use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_ca::{Certificate, Profile, Request as SigningRequest, Subject};
 use clustermesh_client::JoinToken;
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::enrolment::{
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::allocate::Plan;
+use clustermesh_decisions::enrolment::{
     Asking, EnrolmentError, Grant, Redemption, SignedProof, is_waiting, network_of, plan_ask,
     plan_await_name, plan_join_signed, plan_redeem, plan_renew, plan_return,
 };
-use clustermesh_mesh::services::CONNECTOR_LABEL;
+use clustermesh_decisions::services::CONNECTOR_LABEL;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::permits::Permits;
 use clustermesh_rpc::v1::enrol_request::Proof;

@@ -9,7 +9,7 @@ use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::{PutRequest, ResponseHeader, TxnRequest, request_op};
 use clustermesh_core::auth::Access;
 use clustermesh_core::{EventKind, KeyRange};
-use clustermesh_mesh::prefix_end;
+use clustermesh_decisions::prefix_end;
 use clustermesh_process::Drain;
 use clustermesh_raft::WatchItem;
 use tokio::sync::mpsc;

@@ -10,7 +10,7 @@ use clustermesh_api::etcd::rpc::{
     ResponseHeader, TxnRequest, TxnResponse, request_op, response_op,
 };
 use clustermesh_core::{EventKind, KeyRange};
-use clustermesh_mesh::prefix_end;
+use clustermesh_decisions::prefix_end;
 use clustermesh_process::Drain;
 use clustermesh_raft::{WatchEnd, WatchItem, WatchSpec};
 use tonic::Status;

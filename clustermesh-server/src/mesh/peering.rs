@@ -35,10 +35,10 @@ use std::time::Duration;
 
 use clustermesh_api::keys::RecordKey;
 use clustermesh_client::{Client, ClientConfig, ClientError, Route};
-use clustermesh_mesh::peering::{
+use clustermesh_decisions::peering::{
     CidrOwners, CopyQuota, PeerCopyState, accept_config, aliases, forget, relay,
 };
-use clustermesh_mesh::{ClusterSettings, Reader, Tie};
+use clustermesh_decisions::{ClusterSettings, Reader, Tie};
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, TaskGroup, Tasks};
 use parking_lot::Mutex;

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clustermesh_core::pb::Author;
-use clustermesh_mesh::allocate::{Plan, Start, plan_start};
-use clustermesh_mesh::{ClusterIndex, ClusterSettings, Draft, Reader, Step, Txn};
+use clustermesh_decisions::allocate::{Plan, Start, plan_start};
+use clustermesh_decisions::{ClusterIndex, ClusterSettings, Draft, Reader, Step, Txn};
 use clustermesh_process::Tasks;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Status};
@@ -476,7 +476,7 @@ fn plan_batch(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use clustermesh_mesh::{Guard, MapReader};
+    use clustermesh_decisions::{Guard, MapReader};
 
     use super::*;
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_core::{EventKind, State};
-use clustermesh_mesh::{BlockIndex, ClusterIndex, IdentityUsage, Kv, Reader, prefix_end};
+use clustermesh_decisions::{BlockIndex, ClusterIndex, IdentityUsage, Kv, Reader, prefix_end};
 
 use crate::store::Store;
 

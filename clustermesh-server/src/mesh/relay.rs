@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_client::ClientConfig;
-use clustermesh_mesh::enrolment::check_certificate;
-use clustermesh_mesh::peering::enters_wireguard;
+use clustermesh_decisions::enrolment::check_certificate;
+use clustermesh_decisions::peering::enters_wireguard;
 use clustermesh_process::budget::Budget;
 use clustermesh_process::permits::{Full, Permit, Permits};
 use clustermesh_process::{Drain, TaskGroup};

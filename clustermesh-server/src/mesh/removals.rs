@@ -1,9 +1,9 @@
-//! Repeats the [removals](clustermesh_mesh::removals) that a restored store has lost, when a witness shows their receipts.
+//! Repeats the [removals](clustermesh_decisions::removals) that a restored store has lost, when a witness shows their receipts.
 
 use std::sync::Arc;
 
-use clustermesh_mesh::removals::{lost, plan_repeat};
-use clustermesh_mesh::{ClusterSettings, Reader};
+use clustermesh_decisions::removals::{lost, plan_repeat};
+use clustermesh_decisions::{ClusterSettings, Reader};
 use tonic::Status;
 use tracing::warn;
 

@@ -1,4 +1,4 @@
-//! This cluster in its mesh. `clustermesh_mesh::roster` decides, and `peering::effective` makes peers of the stored result.
+//! This cluster in its mesh. `clustermesh_decisions::roster` decides, and `peering::effective` makes peers of the stored result.
 //!
 //! ```text
 //! operator ─▶ service ─▶ join ──Redeem──▶ a founder's door

@@ -1,6 +1,6 @@
 //! Keeps the records that only the store has in Secrets of Kubernetes, and starts a new store from them.
 //!
-//! [`clustermesh_mesh::store_copy`] decides. Any replica may write, because each write is a compare-and-swap: the one that answers
+//! [`clustermesh_decisions::store_copy`] decides. Any replica may write, because each write is a compare-and-swap: the one that answers
 //! a command does so at once, and the leader copies all other changes.
 
 mod awaited;
@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use clustermesh_client::WARNING_METADATA;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::store_copy::PENDING;
-use clustermesh_mesh::store_copy::layout::HEAD;
-use clustermesh_mesh::store_copy::{Writer, warning};
+use clustermesh_decisions::store_copy::layout::HEAD;
+use clustermesh_decisions::store_copy::{Writer, warning};
 use clustermesh_process::generation::Generation;
 use clustermesh_process::{AdminServer, Backoff, LastFault, TaskGroup};
 use http::{HeaderMap, HeaderValue};

@@ -13,7 +13,7 @@ use clustermesh_api::records::Node;
 use clustermesh_client::Transport;
 use clustermesh_client::tunnel::{MESSAGE_BYTES_MAX, QUEUE_MESSAGES, copy};
 use clustermesh_core::auth::Access;
-use clustermesh_mesh::Reader as _;
+use clustermesh_decisions::Reader as _;
 use clustermesh_process::permits::{Full, Permit, Permits};
 use clustermesh_process::{Drain, dial};
 use clustermesh_rpc::v1::TunnelData;

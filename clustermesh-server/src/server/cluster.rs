@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clustermesh_api::limits::MAX_GRPC_RECV_BYTES;
 use clustermesh_client::tunnel::MESSAGE_BYTES_MAX;
-use clustermesh_mesh::ClusterSettings;
-use clustermesh_mesh::allocate::Start;
+use clustermesh_decisions::ClusterSettings;
+use clustermesh_decisions::allocate::Start;
 use clustermesh_process::{Drain, LastFault, ReadyToken, TaskGroup, Tasks};
 use clustermesh_rpc::v1::agent_tunnel_server::AgentTunnelServer;
 use clustermesh_rpc::v1::mesh_server::MeshServer;

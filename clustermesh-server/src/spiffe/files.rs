@@ -6,8 +6,8 @@ use std::time::SystemTime;
 
 use clustermesh_api::records::{JwtKey, SpiffeRoot};
 use clustermesh_ca::{ChainError, JwtKeyError, JwtSigner, WorkloadAuthority, public_key_of};
-use clustermesh_mesh::peering::bundle::check_bundle;
-use clustermesh_mesh::spiffe::rotation::Signer;
+use clustermesh_decisions::peering::bundle::check_bundle;
+use clustermesh_decisions::spiffe::rotation::Signer;
 use clustermesh_process::clock::unix_seconds;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use clustermesh_api::records::{JwtKey, SpiffeRoot, SpiffeTrust, TrustDomains};
 use clustermesh_ca::{JwtSigner, WorkloadAuthority};
-use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::spiffe::rotation::{self, Holdings, NoSigner, Signer, Signers};
-use clustermesh_mesh::{Draft, Reader};
+use clustermesh_decisions::allocate::Plan;
+use clustermesh_decisions::spiffe::rotation::{self, Holdings, NoSigner, Signer, Signers};
+use clustermesh_decisions::{Draft, Reader};
 use clustermesh_process::LastFault;
 use clustermesh_process::clock::{millis, since_epoch};
 use clustermesh_process::step::{Purpose, Step};

@@ -97,7 +97,7 @@ impl Store {
         self.permit(|state, actor| {
             RECORDS.iter().try_for_each(|prefix| {
                 let prefix = prefix.as_bytes();
-                let end = clustermesh_mesh::prefix_end(prefix);
+                let end = clustermesh_decisions::prefix_end(prefix);
                 state.auth().check_range(actor, prefix, &end, access)
             })
         })

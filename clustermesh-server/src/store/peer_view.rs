@@ -9,8 +9,8 @@ use clustermesh_api::manifest::{ManifestKind, PeerViewManifest, PeerViewSpec};
 use clustermesh_core::{
     EventKind, KvError, State, StoredEvent, Version, is_in_key_order, passes_revisions,
 };
-use clustermesh_mesh::peering::{Visibility, anonymous, visibility};
-use clustermesh_mesh::prefix_end;
+use clustermesh_decisions::peering::{Visibility, anonymous, visibility};
+use clustermesh_decisions::prefix_end;
 use tonic::Status;
 
 use super::Store;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use clustermesh_ca::{Authority, Certificate, Profile, Request, Subject};
-use clustermesh_mesh::enrolment::is_removed;
-use clustermesh_mesh::trust::{
+use clustermesh_decisions::enrolment::is_removed;
+use clustermesh_decisions::trust::{
     Kind, Seen, is_member, keys_of, orders, revocation_key, user_of, with_seen,
 };
 use clustermesh_process::identity::{is_machine, user_id};

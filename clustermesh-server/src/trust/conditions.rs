@@ -6,7 +6,7 @@ use clustermesh_conditions::catalogue::certificates::{
     CA_UNUSABLE, PEER_LOCKED_OUT, ROTATION_STALLED, of_expiry,
 };
 use clustermesh_conditions::catalogue::settings::PEER_ENTRY_IGNORED;
-use clustermesh_mesh::trust::orders;
+use clustermesh_decisions::trust::orders;
 
 use super::{Trust, expiries, now_seconds};
 

@@ -7,7 +7,7 @@ use clustermesh_api::records::Timestamp;
 use clustermesh_ca::{Bundle, Certificate};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::certificates::{EXPIRED, EXPIRING, GATEWAY_EXPIRING};
-use clustermesh_mesh::Reader;
+use clustermesh_decisions::Reader;
 use clustermesh_process::tls::is_near_end;
 
 /// Such as `expires on DATE`, once that is near.
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn a_gateways_certificate_is_named_until_it_is_renewed() {
         let (mut reader, mut gateways) = (
-            clustermesh_mesh::MapReader::default(),
+            clustermesh_decisions::MapReader::default(),
             GatewayCertificates::default(),
         );
         let now_seconds = rcgen::date_time_ymd(2030, 1, 1).unix_timestamp();

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_ca::{Authority, Bundle, Certificate, Pair, ROOTS_FILE};
 use clustermesh_client::trust::{check_replaceable, read, replace, replace_certificate};
-use clustermesh_mesh::trust::{Orders, Rotation, Seen, Skip, Stage};
+use clustermesh_decisions::trust::{Orders, Rotation, Seen, Skip, Stage};
 use clustermesh_process::tick::{coming_tick, tick};
 use clustermesh_process::{LastFault, TlsPaths};
 use parking_lot::Mutex;

@@ -6,14 +6,14 @@ use std::time::Duration;
 use anyhow::Result;
 use clustermesh_ca::{Authority, CaError, Certificate, Pair};
 use clustermesh_client::trust::read;
-use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::enrolment::revoke_tokens_and_approvals;
-use clustermesh_mesh::store_copy::awaits_nodes;
-use clustermesh_mesh::trust::{
+use clustermesh_decisions::allocate::Plan;
+use clustermesh_decisions::enrolment::revoke_tokens_and_approvals;
+use clustermesh_decisions::store_copy::awaits_nodes;
+use clustermesh_decisions::trust::{
     Kind, Rotation, Seen, Skip, Stage, holders, keys_of, orders, plan_forget, plan_orders,
     plan_seen,
 };
-use clustermesh_mesh::{Draft, Reader, roster};
+use clustermesh_decisions::{Draft, Reader, roster};
 use clustermesh_process::tick::tick;
 use tokio::time::{Instant, sleep};
 use tonic::Status;

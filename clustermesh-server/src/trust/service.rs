@@ -6,13 +6,13 @@ use std::time::SystemTime;
 use clustermesh_ca::{Authority, Bundle, public_key_of};
 use clustermesh_client::trust::read;
 use clustermesh_core::auth::Access;
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::enrolment::machine;
-use clustermesh_mesh::trust::{
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::enrolment::machine;
+use clustermesh_decisions::trust::{
     Holder, Kind, Skip, Stage, holders, keys_of, keys_of_user, orders, plan_orders,
     plan_revocation, revocation_key,
 };
-use clustermesh_mesh::user_grants::plan_end_grants;
+use clustermesh_decisions::user_grants::plan_end_grants;
 use clustermesh_process::tls::Expiry;
 use clustermesh_process::tls::strangers::issuing_authority;
 use clustermesh_rpc::v1::{
@@ -278,7 +278,7 @@ impl trust_server::Trust for TrustService {
             _ => Skip::Nobody,
         };
         let wanted = match trust.read(orders).rotation {
-            Some(running) => clustermesh_mesh::trust::Rotation { skip, ..running },
+            Some(running) => clustermesh_decisions::trust::Rotation { skip, ..running },
             None if trust.provided_ca().map_err(failed)?.is_some() && skip != Skip::Everybody => {
                 return Err(failed(
                     "another tool provides this cluster's CA, in enrolment.next_ca_cert or the Secret clustermesh-next-ca; renew it there",

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use clustermesh_ca::{Authority, Certificate, Pair};
 use clustermesh_client::enrolment::{EnrolError, Enrolling, Servers, enrol, keep_renewed, renew};
 use clustermesh_client::{Client, ClientConfig, JoinToken, probe_servers};
-use clustermesh_mesh::enrolment::MachineRecord;
+use clustermesh_decisions::enrolment::MachineRecord;
 use clustermesh_process::tls::strangers::stranger_config;
 use clustermesh_process::{KnownAuthority, ServerTls, TlsPaths};
 use clustermesh_rpc::v1::enrol_request::Proof;

@@ -17,7 +17,7 @@ use nix::unistd::{Uid, geteuid};
 use zeroize::Zeroizing;
 
 use super::events::{ApplyError, Event, Events};
-use super::handover::HOLD_MS_MAX;
+use super::packet_order::HOLD_MS_MAX;
 use super::shared::Shared;
 use super::takeover::{COMMIT, PREPARE};
 use crate::socket_client::{replace_socket, socket_of};

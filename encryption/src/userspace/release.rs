@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::events::{Event, Events};
-use super::handover::Handover;
 use super::outbound::Outbound;
+use super::packet_order::Handover;
 use super::shared::Shared;
 use super::turn::Way;
 

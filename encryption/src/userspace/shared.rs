@@ -14,7 +14,7 @@ use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 
 use super::fence::Fence;
-use super::handover::Handover;
+use super::packet_order::Handover;
 use super::peer::{Peer, Slot};
 use super::turn::{Turn, Way};
 use super::udp::Socket;

@@ -7,14 +7,14 @@ use anyhow::{Context as _, Result, bail};
 use clustermesh_api::Endpoint;
 use clustermesh_api::roster::{Member, ROSTER_KEY, Relation, Roster};
 use clustermesh_client::{ClientConfig, TlsPaths, probe_servers, referral};
-use clustermesh_kubernetes_admin::cluster::{self, Said as _};
-use clustermesh_kubernetes_core::peers::Peer;
-use clustermesh_mesh::peering::addresses::{self, PeerAddresses};
-use clustermesh_mesh::roster::Membership;
-use clustermesh_mesh::store_copy::layout::{
+use clustermesh_decisions::peering::addresses::{self, PeerAddresses};
+use clustermesh_decisions::roster::Membership;
+use clustermesh_decisions::store_copy::layout::{
     DATA_KEY, HEAD, HEADER, ORIGINAL_GONE, ORIGINAL_SEEN, PLAIN_BYTES_MAX, part_names,
 };
-use clustermesh_mesh::store_copy::{Records, call_address, copied_vms, merge};
+use clustermesh_decisions::store_copy::{Records, call_address, copied_vms, merge};
+use clustermesh_kubernetes_admin::cluster::{self, Said as _};
+use clustermesh_kubernetes_core::peers::Peer;
 use clustermesh_process::tls::member_name;
 use flate2::read::MultiGzDecoder;
 use futures_util::future::join_all;

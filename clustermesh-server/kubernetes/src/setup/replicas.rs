@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::seats::{self, Seats};
 use super::snapshots::{self, Shelf};
-use super::{ServerArgs, copy, data_dir, handover, record, replace};
+use super::{ServerArgs, copy, data_dir, record, relocation, replace};
 
 /// Annotation of the CA's ConfigMap. Its value is the lost generation, so an agreement counts once.
 const CONSENT: &str = "clustermesh.io/accept-data-loss";
@@ -66,7 +66,7 @@ enum Progress {
 /// So this fails once for each reason, and then waits.
 pub(super) async fn enter(client: &Client, args: &ServerArgs, address: IpAddr) -> Result<Entered> {
     snapshots::clear_unfinished(&args.data_dir)?;
-    let is_handed_over = handover::unpack(client, args).await?;
+    let is_handed_over = relocation::unpack(client, args).await?;
     let (url, reported) = (endpoint(address, args.peer_port), args.out.join(REPORTED));
     let (begun, mut answered, mut last) = (Instant::now(), Instant::now(), LastFault::default());
     loop {
@@ -82,7 +82,7 @@ pub(super) async fn enter(client: &Client, args: &ServerArgs, address: IpAddr) -
                 if let Some(snapshot) = snapshot {
                     snapshots::restore(args, &snapshot).await?;
                 }
-                handover::discard(client, args).await?;
+                relocation::discard(client, args).await?;
                 // They are usually absent.
                 _ = [&reported, &args.out.join(EMPTIED_FILE)].map(std::fs::remove_file);
                 return Ok(entered);

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use clustermesh_api::etcd::rpc::{PutRequest, RangeRequest};
 use clustermesh_api::manifest::{KIND_SERVICE, KIND_WORKLOAD};
 use clustermesh_client::{Client, ClientError};
+use clustermesh_decisions::store_copy::APPLIED_KEY;
 use clustermesh_kubernetes_core::objects::Objects;
-use clustermesh_mesh::store_copy::APPLIED_KEY;
 use tracing::warn;
 
 use super::Calls;

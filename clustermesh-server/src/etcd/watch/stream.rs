@@ -186,7 +186,7 @@ impl WatchStream {
         let limits = limited.map(|(limits, known_revision)| {
             let key = &limits.key;
             ranges.push(if key.ends_with(b"/") {
-                KeyRange::new(key, &clustermesh_mesh::prefix_end(key))
+                KeyRange::new(key, &clustermesh_decisions::prefix_end(key))
             } else {
                 KeyRange::Single(key.clone())
             });

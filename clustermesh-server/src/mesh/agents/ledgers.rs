@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::MAX_SESSIONS;
-use clustermesh_mesh::allocate::{
+use clustermesh_decisions::allocate::{
     RESERVATION_BINDS_MS, Settling, connected_nodes, lost_allocations, plan_reserve,
 };
-use clustermesh_mesh::conflicts::{conflicts, plan_repair, repairable};
-use clustermesh_mesh::{ClusterSettings, Reader};
+use clustermesh_decisions::conflicts::{conflicts, plan_repair, repairable};
+use clustermesh_decisions::{ClusterSettings, Reader};
 use clustermesh_rpc::v1::{AgentWatchRequest, LedgerReport};
 use parking_lot::Mutex;
 use tokio::time::Instant;

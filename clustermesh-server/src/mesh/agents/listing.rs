@@ -12,7 +12,7 @@ use clustermesh_api::keys::{
 use clustermesh_api::manifest::{ManifestKind, Receivers};
 use clustermesh_api::mutants::Fix;
 use clustermesh_core::{KeyRange, State, Version};
-use clustermesh_mesh::prefix_end;
+use clustermesh_decisions::prefix_end;
 use clustermesh_rpc::v1::AgentWatchRequest;
 
 use super::node_view::have_slices_ended;

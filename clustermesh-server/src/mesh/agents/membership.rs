@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::Endpoint;
-use clustermesh_mesh::rollout::Batch;
+use clustermesh_decisions::rollout::Batch;
 use clustermesh_process::TaskGroup;
 use clustermesh_rpc::v1::Membership;
 use tokio::sync::{Notify, watch};

@@ -7,7 +7,7 @@ use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::CLUSTER_CONFIG_PREFIX;
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
 use clustermesh_core::{Compacted, State};
-use clustermesh_mesh::prefix_end;
+use clustermesh_decisions::prefix_end;
 use clustermesh_rpc::v1::RemoteIdentities;
 
 use super::audience::{Audience, Classified, Effect, below, has_slices};

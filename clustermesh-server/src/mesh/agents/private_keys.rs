@@ -12,7 +12,7 @@ use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::SECRETS_PREFIX;
 use clustermesh_api::manifest::{ManifestKind, ProxyGatewayManifest};
 use clustermesh_core::{KeyRange, State};
-use clustermesh_mesh::prefix_end;
+use clustermesh_decisions::prefix_end;
 
 use crate::auth::Caller;
 

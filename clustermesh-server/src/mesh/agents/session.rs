@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use clustermesh_api::limits::SESSION_QUEUE_MESSAGES;
-use clustermesh_mesh::ClusterSettings;
+use clustermesh_decisions::ClusterSettings;
 use clustermesh_process::Drain;
 use clustermesh_rpc::v1::node_session_server::NodeSession;
 use clustermesh_rpc::v1::{SessionRequest, SessionResponse};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clustermesh_api::keys::ALLOC_PREFIX;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::settings::SHARED_SETTINGS_DIFFER;
-use clustermesh_mesh::{Draft, Reader};
+use clustermesh_decisions::{Draft, Reader};
 use clustermesh_process::TaskGroup;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;

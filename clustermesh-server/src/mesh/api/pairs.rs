@@ -91,7 +91,7 @@ async fn for_peer(
         .map_err(|status| Status::failed_precondition(status.message()))?;
     let has_view = view_of(&store, asker)?.is_some();
     let ends = shared.pairs.ends(&shared.peers.all(&shared.store));
-    let roster = clustermesh_mesh::roster::stored(&LiveReader(&shared.store));
+    let roster = clustermesh_decisions::roster::stored(&LiveReader(&shared.store));
     Ok(ClusterPairs {
         cluster: shared.settings.name.clone(),
         ends: shown_to_peer(&ends, &roster, asker, has_view, asked),

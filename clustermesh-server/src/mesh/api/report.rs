@@ -5,8 +5,8 @@ use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{Kind, RecordKey};
 use clustermesh_api::records::{AddressType, Node, Session, SessionState};
 use clustermesh_core::State;
-use clustermesh_mesh::evacuation::evacuations;
-use clustermesh_mesh::{Reader, drill, prefix_end};
+use clustermesh_decisions::evacuation::evacuations;
+use clustermesh_decisions::{Reader, drill, prefix_end};
 use clustermesh_rpc::v1::{
     DrillStatus, EvacuationStatus, MeshStatusResponse, NodeStatus, PeerStatus, node_status,
 };

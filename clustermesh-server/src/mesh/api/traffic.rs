@@ -81,7 +81,7 @@ pub(super) fn view_of(store: &Store, cluster: &str) -> Result<Option<PeerView>, 
             "{PERMISSION_DENIED}: this certificate does not name a cluster"
         )));
     }
-    let end = clustermesh_mesh::prefix_end(EXPORTED);
+    let end = clustermesh_decisions::prefix_end(EXPORTED);
     store.permit(|state, actor| {
         let rights = state.auth();
         rights.check_range(actor, EXPORTED, &end, Access::Read)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_conditions::{Condition, causes};
-use clustermesh_mesh::services::{denials, name_active_clusters, survey};
+use clustermesh_decisions::services::{denials, name_active_clusters, survey};
 use clustermesh_rpc::v1::{Denial, MeshStatusResponse};
 use parking_lot::Mutex;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clustermesh_api::keys::{CACHE_PREFIX, Kind, STATE_PREFIX, STORED_SERVICES_PREFIX};
 use clustermesh_core::KeyRange;
-use clustermesh_mesh::active_cluster::{PREFIX, is_mentioned, plan_following};
-use clustermesh_mesh::{Reader, prefix_end};
+use clustermesh_decisions::active_cluster::{PREFIX, is_mentioned, plan_following};
+use clustermesh_decisions::{Reader, prefix_end};
 use clustermesh_process::Drain;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_raft::{WatchItem, WatchSpec};

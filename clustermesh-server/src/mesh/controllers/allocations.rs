@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_mesh::allocate::{Plan, Released, Reservations, plan_release, pod_cidr_usage};
-use clustermesh_mesh::manifests::plan_reservation_ageing;
-use clustermesh_mesh::{ClusterSettings, Reader, Txn};
+use clustermesh_decisions::allocate::{Plan, Released, Reservations, plan_release, pod_cidr_usage};
+use clustermesh_decisions::manifests::plan_reservation_ageing;
+use clustermesh_decisions::{ClusterSettings, Reader, Txn};
 use clustermesh_process::LastFault;
 use tokio::time::Instant;
 use tonic::Status;

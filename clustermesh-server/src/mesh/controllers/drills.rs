@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clustermesh_api::manifest::StoredDrill;
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::drill::{plan_end, running};
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::drill::{plan_end, running};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tracing::{info, warn};

@@ -10,9 +10,9 @@ use clustermesh_api::keys::{CACHE_PREFIX, EGRESS_POLICIES_PREFIX, EGRESS_POOLS_P
 use clustermesh_api::limits::EGRESS_FENCE_SECONDS;
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_core::KeyRange;
-use clustermesh_mesh::egress::{Followed, plan_gateways};
-use clustermesh_mesh::store_copy::awaits_nodes;
-use clustermesh_mesh::{ClusterSettings, Reader, prefix_end};
+use clustermesh_decisions::egress::{Followed, plan_gateways};
+use clustermesh_decisions::store_copy::awaits_nodes;
+use clustermesh_decisions::{ClusterSettings, Reader, prefix_end};
 use clustermesh_process::Drain;
 use clustermesh_process::tick::next_tick;
 use clustermesh_raft::{WatchItem, WatchSpec};

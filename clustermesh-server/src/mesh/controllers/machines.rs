@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::enrolment::{
+use clustermesh_decisions::allocate::Plan;
+use clustermesh_decisions::enrolment::{
     Agenda, EnrolmentError, Fate, fate, has_nodes, machine, plan_fate, plan_forget_signed,
     plan_repair, plan_revoke_removed,
 };
-use clustermesh_mesh::{ClusterSettings, Reader};
+use clustermesh_decisions::{ClusterSettings, Reader};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tonic::Status;

@@ -8,14 +8,14 @@ use clustermesh_api::limits::HEARTBEAT_INTERVAL_SECONDS;
 use clustermesh_api::records::{
     ClusterConfig, ClusterConfigCapabilities, EndpointSlicesExportMode, Timestamp,
 };
-use clustermesh_mesh::ClusterSettings;
-use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::enrolment::plan_revoke_lapsed;
-use clustermesh_mesh::peering::aliases;
-use clustermesh_mesh::spiffe::rotation;
-use clustermesh_mesh::store_copy::Recovery;
-use clustermesh_mesh::{Draft, Reader};
-use clustermesh_mesh::{contradictions, downtime, evacuation, exported_hosts, removals};
+use clustermesh_decisions::ClusterSettings;
+use clustermesh_decisions::allocate::Plan;
+use clustermesh_decisions::enrolment::plan_revoke_lapsed;
+use clustermesh_decisions::peering::aliases;
+use clustermesh_decisions::spiffe::rotation;
+use clustermesh_decisions::store_copy::Recovery;
+use clustermesh_decisions::{Draft, Reader};
+use clustermesh_decisions::{contradictions, downtime, evacuation, exported_hosts, removals};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tonic::Status;

@@ -7,8 +7,8 @@ use clustermesh_api::etcd::rpc::{
 };
 use clustermesh_api::keys::{OWN_PREFIX, STATE_PREFIX};
 use clustermesh_core::{EventKind, KeyRange};
-use clustermesh_mesh::services::{Change, ServiceJoin};
-use clustermesh_mesh::{ClusterSettings, prefix_end};
+use clustermesh_decisions::services::{Change, ServiceJoin};
+use clustermesh_decisions::{ClusterSettings, prefix_end};
 use clustermesh_process::{Drain, Stopwatch};
 use clustermesh_raft::{WatchItem, WatchSpec};
 use futures_util::FutureExt;

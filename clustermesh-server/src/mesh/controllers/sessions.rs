@@ -9,9 +9,9 @@ use clustermesh_api::limits::{
     SESSION_TTL_DEFAULT_SECONDS, SESSION_TTL_MAX_SECONDS, SESSION_TTL_MIN_SECONDS,
 };
 use clustermesh_api::records::{Session, SessionState};
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::claims::plan_session;
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::allocate::Plan;
+use clustermesh_decisions::claims::plan_session;
 use clustermesh_process::Drain;
 use clustermesh_process::tick::tick;
 use tokio::time::Instant;
@@ -151,7 +151,7 @@ async fn correct(
                 .is_some_and(|recorded| recorded == session);
             if !same || registry.is_open(&node) != (state == SessionState::Connected) {
                 return Ok(Plan {
-                    txn: clustermesh_mesh::Txn::new(),
+                    txn: clustermesh_decisions::Txn::new(),
                     result: (),
                 });
             }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::stand_in::Aliases;
-use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::peering::aliases::Need;
-use clustermesh_mesh::peering::{Overlap, Peer, accept_config, aliases, members, pins, relay};
-use clustermesh_mesh::{Draft, Reader};
+use clustermesh_decisions::allocate::Plan;
+use clustermesh_decisions::peering::aliases::Need;
+use clustermesh_decisions::peering::{Overlap, Peer, accept_config, aliases, members, pins, relay};
+use clustermesh_decisions::{Draft, Reader};
 use tonic::Status;
 use tracing::warn;
 

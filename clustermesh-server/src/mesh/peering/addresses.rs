@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use clustermesh_client::ClientConfig;
-use clustermesh_mesh::Txn;
-use clustermesh_mesh::peering::access;
-use clustermesh_mesh::peering::addresses::{PeerAddresses, key};
+use clustermesh_decisions::Txn;
+use clustermesh_decisions::peering::access;
+use clustermesh_decisions::peering::addresses::{PeerAddresses, key};
 use parking_lot::Mutex;
 
 use crate::mesh::reader::StateReader;

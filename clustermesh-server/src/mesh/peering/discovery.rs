@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_client::Client;
-use clustermesh_mesh::Txn;
-use clustermesh_mesh::peering::addresses::{PeerAddresses, key};
+use clustermesh_decisions::Txn;
+use clustermesh_decisions::peering::addresses::{PeerAddresses, key};
 use clustermesh_process::tick::tick;
 use clustermesh_rpc::v1::ServerAddresses;
 use clustermesh_rpc::v1::peer_discovery_client::PeerDiscoveryClient;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clustermesh_api::roster::{ROSTER_KEY, Roster};
 use clustermesh_core::KeyRange;
-use clustermesh_mesh::Reader;
+use clustermesh_decisions::Reader;
 use clustermesh_process::files::{PRIVATE, install};
 use clustermesh_raft::{WatchEnd, WatchSpec};
 use tokio::sync::watch;
@@ -39,7 +39,7 @@ pub(crate) fn configuration(file: &Config, store: &Store) -> (Config, io::Result
     let Some(stored) = stored.and_then(|_| reader.get(ROSTER_KEY.as_bytes())) else {
         return (file.clone(), Ok(()));
     };
-    let roster = clustermesh_mesh::roster::stored(&reader);
+    let roster = clustermesh_decisions::roster::stored(&reader);
     let mut config = file.with_roster(&roster, &incarnations::stored(&reader));
     config.members.revision = stored.mod_revision;
     let written = write_bundles(&config, &roster);

@@ -1,7 +1,7 @@
 //! Why a connection to a peer was given up.
 
 use clustermesh_client::ClientError;
-use clustermesh_mesh::peering::ConfigRefused;
+use clustermesh_decisions::peering::ConfigRefused;
 use clustermesh_rpc::v1::ConnectionFailure;
 use tonic::Status;
 

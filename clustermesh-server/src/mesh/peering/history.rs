@@ -9,7 +9,7 @@ use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{ALLOC_PREFIX, HEARTBEAT_KEY};
 use clustermesh_client::Client;
-use clustermesh_mesh::Txn;
+use clustermesh_decisions::Txn;
 use tracing::warn;
 
 use super::error::LinkError;

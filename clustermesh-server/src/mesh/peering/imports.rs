@@ -1,9 +1,9 @@
 //! Applies the ServiceImportPolicies to a peer's stored copy, without the peer's help.
 
 use clustermesh_core::KeyRange;
-use clustermesh_mesh::peering::PeerChange;
-use clustermesh_mesh::peering::imports::{PREFIX, placeholders};
-use clustermesh_mesh::{Reader, Tie, prefix_end};
+use clustermesh_decisions::peering::PeerChange;
+use clustermesh_decisions::peering::imports::{PREFIX, placeholders};
+use clustermesh_decisions::{Reader, Tie, prefix_end};
 use clustermesh_raft::{WatchEnd, WatchSpec};
 use tonic::Status;
 use tracing::info;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::records::ClusterConfig;
-use clustermesh_mesh::{Reader, Txn};
+use clustermesh_decisions::{Reader, Txn};
 use clustermesh_process::step::{Purpose, Step};
 
 use super::status::config_key;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_client::{Client, ClientConfig, ClientError, Route};
-use clustermesh_mesh::peering::PeerCopyState;
-use clustermesh_mesh::peering::addresses::PeerAddresses;
+use clustermesh_decisions::peering::PeerCopyState;
+use clustermesh_decisions::peering::addresses::PeerAddresses;
 use clustermesh_process::Backoff;
 use clustermesh_process::tick::tick;
 use clustermesh_rpc::v1::peer_status::State;

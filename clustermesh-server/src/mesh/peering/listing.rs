@@ -6,8 +6,8 @@ use bytes::Bytes;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::RecordKey;
 use clustermesh_client::{Client, ListPager, Listing};
-use clustermesh_mesh::peering::PeerCopyState;
-use clustermesh_mesh::{Reader, prefix_end};
+use clustermesh_decisions::peering::PeerCopyState;
+use clustermesh_decisions::{Reader, prefix_end};
 
 use super::error::LinkError;
 use crate::mesh::reader::StateReader;

@@ -11,8 +11,8 @@ use clustermesh_api::Endpoint;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, Node};
 use clustermesh_client::{Client, ClientConfig, ClientError, Route, referral};
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::peering::addresses::{PeerAddresses, usable};
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::peering::addresses::{PeerAddresses, usable};
 use futures_util::future::{join_all, select_ok};
 
 use super::status::PeerStatuses;

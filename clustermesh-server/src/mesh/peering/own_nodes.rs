@@ -8,7 +8,7 @@ use std::time::Duration;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, Node};
 use clustermesh_core::{EventKind, KeyRange};
-use clustermesh_mesh::{Reader, prefix_end};
+use clustermesh_decisions::{Reader, prefix_end};
 use clustermesh_raft::{WatchEnd, WatchItem, WatchSpec};
 use tracing::debug;
 

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
-use clustermesh_mesh::Reader;
+use clustermesh_decisions::Reader;
 
 use super::status::config_key;
 use crate::mesh::reader::StateReader;

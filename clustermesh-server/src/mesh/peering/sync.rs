@@ -10,11 +10,11 @@ use clustermesh_api::keys::{HEARTBEAT_KEY, Kind, SYNCED_PREFIX};
 use clustermesh_api::records::EndpointSlicesExportMode;
 use clustermesh_client::{Client, WatchStream};
 use clustermesh_core::limits::VERSION_OVERHEAD_BYTES;
-use clustermesh_mesh::peering::aliases::Need;
-use clustermesh_mesh::peering::{
+use clustermesh_decisions::peering::aliases::Need;
+use clustermesh_decisions::peering::{
     ConfigRefused, Ingested, PeerChange, PeerCopyState, StoreShare, aliases, copied_config, pins,
 };
-use clustermesh_mesh::{Reader, Txn, prefix_end};
+use clustermesh_decisions::{Reader, Txn, prefix_end};
 use clustermesh_rpc::v1::peer_status::State;
 use futures_util::FutureExt;
 use tokio::time::Instant;

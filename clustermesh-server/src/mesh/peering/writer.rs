@@ -2,7 +2,7 @@
 
 use clustermesh_core::limits::NUMBERED_FORGETS_LEVEL;
 use clustermesh_core::pb::{PeerChange as WireChange, PeerCopy};
-use clustermesh_mesh::peering::PeerChange;
+use clustermesh_decisions::peering::PeerChange;
 use tonic::Status;
 
 use super::Shared;

@@ -1,8 +1,8 @@
 //! Tells the history who has asked for which keys of a shared transaction.
 
 use clustermesh_core::pb::Author;
+use clustermesh_decisions::{Reader, Txn};
 use clustermesh_history::is_recorded;
-use clustermesh_mesh::{Reader, Txn};
 use tonic::Status;
 
 use super::Job;

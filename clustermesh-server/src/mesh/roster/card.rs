@@ -2,14 +2,14 @@
 
 use clustermesh_ca::{Bundle, Certificate};
 use clustermesh_client::trust::read;
-use clustermesh_mesh::roster::{Card, Newcomer};
+use clustermesh_decisions::roster::{Card, Newcomer};
 use clustermesh_process::tls::strangers::issuing_authority;
 use clustermesh_rpc::v1::MemberCard;
 use tonic::Status;
 
 use crate::config::Config;
 
-/// A `clustermesh_mesh::roster::Succession`.
+/// A `clustermesh_decisions::roster::Succession`.
 pub(super) fn succeeds(held: &str, offered: &str) -> bool {
     matches!((Bundle::parse(held), Bundle::parse(offered)), (Ok(held), Ok(offered)) if offered.succeeds(&held))
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_mesh::roster::{Membership, RosterError};
+use clustermesh_decisions::roster::{Membership, RosterError};
 use clustermesh_process::ServerTls;
 use clustermesh_process::permits::Permits;
 use clustermesh_raft::wall_clock;

@@ -12,9 +12,9 @@ use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::roster::{
     CA_DISPUTED, CARD_REFUSED, FOUNDER_BEHIND, FOUNDER_UNREACHABLE, REMOVED,
 };
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::removals::{plan_witness, witnessed};
-use clustermesh_mesh::roster::{Claims, Membership};
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::removals::{plan_witness, witnessed};
+use clustermesh_decisions::roster::{Claims, Membership};
 use clustermesh_process::{Backoff, KnownAuthority, TaskGroup};
 use clustermesh_rpc::v1::{ConnectionFailure, MemberCard, StandingRequest};
 use prometheus_client::metrics::gauge::Gauge;

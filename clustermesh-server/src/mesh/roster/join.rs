@@ -10,7 +10,7 @@ use clustermesh_api::roster::{MeshToken, MeshTokenError};
 use clustermesh_client::ClientError;
 use clustermesh_client::roster::admission;
 use clustermesh_conditions::catalogue::roster::JOIN_FAILS;
-use clustermesh_mesh::roster::{Claims, Membership, Newcomer, RosterError, check_fit};
+use clustermesh_decisions::roster::{Claims, Membership, Newcomer, RosterError, check_fit};
 use clustermesh_process::tls::member_name;
 use clustermesh_process::{Backoff, KnownAuthority};
 use clustermesh_rpc::v1::admission_client::AdmissionClient;

@@ -7,8 +7,8 @@ use clustermesh_api::limits::{INVITATION_TTL_DEFAULT_SECONDS, INVITATION_TTL_MAX
 use clustermesh_api::roster::{Member, MeshToken, MeshTokenError};
 use clustermesh_ca::Bundle;
 use clustermesh_core::auth::Access;
-use clustermesh_mesh::removals::receipts;
-use clustermesh_mesh::roster::{Invitation, Membership, RosterError, inherited};
+use clustermesh_decisions::removals::receipts;
+use clustermesh_decisions::roster::{Invitation, Membership, RosterError, inherited};
 use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority};
 use clustermesh_rpc::v1::edit_roster_request::Edit;
 use clustermesh_rpc::v1::roster_status::State;

@@ -4,9 +4,9 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use clustermesh_api::roster::{ROSTER_KEY, Roster};
+use clustermesh_decisions::roster::{Claims, Membership, RosterError, plan};
+use clustermesh_decisions::{ClusterSettings, Reader};
 use clustermesh_history::SERVER;
-use clustermesh_mesh::roster::{Claims, Membership, RosterError, plan};
-use clustermesh_mesh::{ClusterSettings, Reader};
 use clustermesh_process::Tasks;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};

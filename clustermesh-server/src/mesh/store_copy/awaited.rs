@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use clustermesh_mesh::store_copy::{Recovery, awaited_nodes, plan_awaited};
+use clustermesh_decisions::store_copy::{Recovery, awaited_nodes, plan_awaited};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_client::referral::call_vm;
-use clustermesh_mesh::store_copy::calls::{Calls, Outcome, read_vms};
+use clustermesh_decisions::store_copy::calls::{Calls, Outcome, read_vms};
 use clustermesh_process::ServerTls;
 use futures_util::future::join_all;
 use tokio::sync::watch;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::keys::CLUSTER_CONFIG_PREFIX;
-use clustermesh_mesh::Txn;
-use clustermesh_mesh::store_copy::{
+use clustermesh_decisions::Txn;
+use clustermesh_decisions::store_copy::{
     Position, Records, Restored, Stamp, Verdict, Writer, plan_restore,
 };
 use clustermesh_raft::wall_clock;

@@ -9,12 +9,12 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use clustermesh_https::{Client, Limits};
-use clustermesh_mesh::store_copy::Stamp;
-use clustermesh_mesh::store_copy::layout::{
+use clustermesh_decisions::store_copy::Stamp;
+use clustermesh_decisions::store_copy::layout::{
     DATA_KEY, HEAD, HEADER, HISTORY, ORIGINAL_GONE, ORIGINAL_SEEN, PART_BYTES, PARTS_MAX,
     part_names,
 };
+use clustermesh_https::{Client, Limits};
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, StatusCode};
 use serde::{Deserialize, Serialize};

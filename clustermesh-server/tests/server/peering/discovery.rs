@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use clustermesh_mesh::peering::addresses::{PeerAddresses, key};
-use clustermesh_mesh::{MapReader, Txn};
+use clustermesh_decisions::peering::addresses::{PeerAddresses, key};
+use clustermesh_decisions::{MapReader, Txn};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 

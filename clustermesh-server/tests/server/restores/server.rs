@@ -4,9 +4,9 @@ use clustermesh_api::keys::HEARTBEAT_KEY;
 use clustermesh_core::State;
 use clustermesh_core::limits::BATCH_FORMAT;
 use clustermesh_core::pb::{self, proposal::Command};
-use clustermesh_mesh::allocate::{Plan, Start, lost_allocations, plan_reserve, plan_start};
-use clustermesh_mesh::downtime::heartbeat_at;
-use clustermesh_mesh::{ClusterSettings, Step};
+use clustermesh_decisions::allocate::{Plan, Start, lost_allocations, plan_reserve, plan_start};
+use clustermesh_decisions::downtime::heartbeat_at;
+use clustermesh_decisions::{ClusterSettings, Step};
 use clustermesh_rpc::v1::AgentWatchRequest;
 use clustermesh_server::mesh::reader::StateReader;
 

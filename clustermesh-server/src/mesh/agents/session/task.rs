@@ -11,13 +11,13 @@ use clustermesh_api::limits::{
 };
 use clustermesh_api::records::SessionState;
 use clustermesh_conditions::clock;
-use clustermesh_mesh::Reader;
-use clustermesh_mesh::allocate::{Plan, is_preempted};
-use clustermesh_mesh::claims::{
+use clustermesh_decisions::Reader;
+use clustermesh_decisions::allocate::{Plan, is_preempted};
+use clustermesh_decisions::claims::{
     ClaimError, NodeMemo, SyncProgress, is_connected, plan_delete_endpoint, plan_hello_from,
     plan_readiness, plan_sending, plan_session, plan_sync, plan_upsert, sending_in_force,
 };
-use clustermesh_mesh::enrolment::{check_certificate, plan_await_address, plan_take_name};
+use clustermesh_decisions::enrolment::{check_certificate, plan_await_address, plan_take_name};
 use clustermesh_process::release::{OLDEST_MEMBER, is_too_old};
 use clustermesh_rpc::v1::refused::Reason;
 use clustermesh_rpc::v1::session_request::Message as Asked;
@@ -640,7 +640,7 @@ async fn record_state(
             // Decided when it is planned: the agent may have come back while this waited.
             if state == SessionState::Stale && registry.is_open(&node) {
                 return Ok(Plan {
-                    txn: clustermesh_mesh::Txn::new(),
+                    txn: clustermesh_decisions::Txn::new(),
                     result: (),
                 });
             }

@@ -1,6 +1,5 @@
 //! The request to an authentication service, and what its response means.
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{ExternalAuth, RequestVariable, RouteRule};

@@ -14,11 +14,11 @@ use super::access::{self, PeerAccess};
 use super::aliases;
 use super::config::{ConfigRefused, Overlap, Peer, accept_config, copied_config};
 use super::copy::{PeerChange, PeerCopyState};
-use super::handover::{Handover, Position, cluster_of};
 use super::imports;
 use super::owners::CidrOwners;
 use super::refusal::Refusal;
 use super::relay::{self, config_key, config_of};
+use super::switchback::{Handover, Position, cluster_of};
 use crate::settings::{ClusterSettings, Tie};
 
 /// All that a peer exports, at one revision.

@@ -12,7 +12,6 @@ pub mod bundle;
 mod config;
 mod copy;
 mod delegate;
-mod handover;
 pub mod imports;
 mod loops;
 pub mod members;
@@ -24,6 +23,7 @@ pub mod relay;
 mod rules;
 pub mod settings;
 mod stand_in;
+mod switchback;
 mod usage;
 mod visibility;
 
@@ -32,9 +32,9 @@ pub use copy::{
     Ingested, MAX_REFUSED_BYTES, MAX_REFUSED_RECORDS, PeerChange, PeerCopyState, forget,
 };
 pub use delegate::{DelegateCopies, Export, ExportRefused};
-pub use handover::{Handover, Position};
 pub use loops::enters_wireguard;
 pub use owners::{CidrOwners, Conflict};
 pub use refusal::Refusal;
+pub use switchback::{Handover, Position};
 pub use usage::{CopyQuota, StoreShare};
 pub use visibility::{Visibility, anonymous, visibility};

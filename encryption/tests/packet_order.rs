@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use clustermesh_encryption::process::ProcessDevice;
-use clustermesh_encryption::userspace::handover::HOLD_MS_MAX;
+use clustermesh_encryption::userspace::packet_order::HOLD_MS_MAX;
 use clustermesh_encryption::{Device as _, launcher};
 use clustermesh_encryption_core::key::PrivateKey;
 use machines::{Machines, PATIENCE, run, shake_hands};

@@ -243,11 +243,11 @@ fn the_copy_of_the_store_has_the_choices() {
     let mut hub = Hub::new();
     hub.shown("first", 1, "10.1.0.0/16");
     let before = hub.shown("second", 1, "10.1.0.0/16");
-    let mut selection = clustermesh_mesh::store_copy::Selection::new("c1");
+    let mut selection = clustermesh_decisions::store_copy::Selection::new("c1");
     for kv in hub.0.list(b"c") {
         selection.apply(&kv.key, Some(kv.value));
     }
-    let records: clustermesh_mesh::store_copy::Records =
+    let records: clustermesh_decisions::store_copy::Records =
         serde_json::from_slice(&selection.encode()).unwrap();
     hub.0 = MapReader::new();
     for (key, value) in records {
