@@ -62,7 +62,7 @@ pub async fn follow(
             let patch = Patch::Merge(json!({"metadata": {"annotations": {STAGE: stage}}}));
             let write = || async {
                 let written = maps.patch(CONFIG, &PatchParams::default(), &patch).await;
-                Ok(written.said()?)
+                written.said()
             };
             until_done("cannot annotate the chart's ConfigMap", write).await;
         };

@@ -216,6 +216,16 @@ pub(super) async fn adopted(scene: &mut Scene) -> Result<Measured> {
     ))
 }
 
+async fn until_denied(cluster: &KubeCluster, address: &str) -> Result<()> {
+    let reach = format!(
+        "exec deployment/client --namespace={NAMESPACE} -- clustermesh-lab-traffic reach --tcp {address}"
+    );
+    until("the policy denies another client", || async {
+        Ok((!cluster.kubectl(&reach).await?.contains(address)).then_some(()))
+    })
+    .await
+}
+
 pub(super) async fn rechained(scene: &mut Scene) -> Result<Measured> {
     let (a, tools) = (&scene.clusters[0], &scene.tools);
     let policy = format!(
@@ -225,8 +235,7 @@ pub(super) async fn rechained(scene: &mut Scene) -> Result<Measured> {
     a.apply("held-policy", &policy).await?;
     let ip = format!("get pod held-1 --namespace={NAMESPACE} --output=jsonpath={{.status.podIP}}");
     let address = SocketAddr::new(a.kubectl(&ip).await?.parse()?, PORT).to_string();
-    let is_denied = |report: &serde_json::Value| report["ok"] == 0;
-    ask_until(a, "deployment/client", &address, is_denied).await?;
+    until_denied(a, &address).await?;
     install::json(tools, a, "uninstall").await?;
 
     let mut command = traffic_of_held(scene)?;
@@ -235,8 +244,13 @@ pub(super) async fn rechained(scene: &mut Scene) -> Result<Measured> {
     let datagrams = Process::start_ready("the datagrams", &mut command, &log).await?;
     let begun = Instant::now();
     install::json(tools, a, "install").await?;
-    ask_until(a, "deployment/client", &address, is_denied).await?;
+    until_denied(a, &address).await?;
     let took = begun.elapsed().as_secs_f64();
+    a.wait(&format!(
+        r"wait --for=jsonpath={{.metadata.annotations.clustermesh\.io/installation}}=ended configmap/clustermesh-config --namespace={PRODUCT_NAMESPACE}"
+    ))
+    .await?;
+    until_denied(a, &address).await?;
     let report = datagrams.finish().await?;
     ensure!(report["lost"] == 0, "the allowed datagrams: {report}");
     a.kubectl(&format!(

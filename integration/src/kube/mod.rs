@@ -338,8 +338,8 @@ const ROWS: &[(&str, &str)] = &[
 /// The rows that all others need.
 const SET_UP: [&str; 5] = ["up", "first-plugin", "install", "connect", "attach"];
 
-/// The rows that leave a node off, or a cluster without Clustermesh.
-const DAMAGING: [&str; 2] = ["node-lost", "unchained"];
+/// The rows that leave a node off, or a cluster without Clustermesh or the demo's values.
+const DAMAGING: [&str; 3] = ["node-lost", "rechained", "unchained"];
 
 /// Names of all rows.
 pub fn row_ids() -> impl Iterator<Item = &'static str> {
