@@ -179,6 +179,8 @@ async fn a_deleted_record_is_rebuilt_and_the_data_stays() {
         kubernetes.lock().unwrap().map = json!({"metadata": {"uid": uid}});
         generations.push(set_up(&client, &args).await.unwrap().generation);
         assert_eq!(data.exists(), uid == "second");
+        let for_agents = kubernetes.lock().unwrap().map["data"]["replicas"].to_string();
+        assert!(for_agents.contains("n2"), "{uid}: {for_agents}");
         std::fs::write(&data, "").unwrap();
     }
     assert_eq!(generations[0], generations[1]);

@@ -113,7 +113,7 @@ impl<'a> Seats<'a> {
             group,
             renamed_from,
         };
-        if known.as_ref() == Some(&seats.group) {
+        if known.as_ref() == Some(&seats.group) && !seats.lacks_replicas() {
             seats.label().await?;
         } else if !seats.group.seats.is_empty() && !seats.swap(seats.group.clone()).await? {
             return Ok(None);
@@ -121,10 +121,16 @@ impl<'a> Seats<'a> {
         Ok(Some(seats))
     }
 
+    /// Agents wait for that key. A record that was rebuilt from the Nodes' labels keeps its generation, so no new one writes it.
+    fn lacks_replicas(&self) -> bool {
+        !self.group.seats.is_empty()
+            && !self.map.data.iter().any(|data| data.contains_key(REPLICAS))
+    }
+
     /// Stores `next` unless the ConfigMap has changed since it was read. Returns whether it did.
     pub async fn swap(&mut self, next: Group) -> Result<bool> {
         let mut data = json!({KEY: serde_json::to_string(&next)?});
-        if next.generation != self.group.generation {
+        if next.generation != self.group.generation || self.lacks_replicas() {
             let first =
                 BTreeMap::from_iter(next.seats.iter().map(|(node, seat)| (node, &seat.url)));
             data[REPLICAS] = serde_json::to_string(&first)?.into();
