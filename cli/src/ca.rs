@@ -51,6 +51,7 @@ enum CaCommand {
         #[arg(value_parser = ["peer", "user", "node"])]
         kind: String,
         /// Its name. Of a user that `ca status` lists as NAME/KEY, give only NAME
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
         name: String,
         /// Only the certificate with this serial number, and its renewals
         #[arg(long, value_name = "HEX", value_parser = clap::builder::NonEmptyStringValueParser::new())]

@@ -117,8 +117,10 @@ impl<'a> Subject<'a> {
             name.push(DnType::OrganizationName, organisation.as_str());
             name.push(DnType::OrganizationalUnitName, self.cluster);
             name.push(DnType::CommonName, self.common_name());
-            if matches!(self.profile, Profile::Operator | Profile::Responder)
-                && !self.name.is_empty()
+            if matches!(
+                self.profile,
+                Profile::Operator | Profile::Reader | Profile::Responder
+            ) && !self.name.is_empty()
             {
                 name.push(DnType::from_oid(&USER_ID), self.name);
             }

@@ -126,7 +126,7 @@ async fn a_revoked_user_gets_no_certificate_although_rbac_allows_it() {
     let cluster = cluster(&pki).await;
     let (files, asks) = (
         files(&folder, "user"),
-        asking(&pki, &cluster, "cli", token("operator", "")),
+        asking(&pki, &cluster, "cli", token("reader", "")),
     );
     enrol(&asks, &files).await.unwrap();
     let (user, operator) = (cluster.client(files.clone()), cluster.operator(&pki));
@@ -134,7 +134,7 @@ async fn a_revoked_user_gets_no_certificate_although_rbac_allows_it() {
     let revoke = |undo| {
         operator.revoke_holder(RevokeHolderRequest {
             kind: "user".to_owned(),
-            name: "system:serviceaccount:mesh:operator".to_owned(),
+            name: "system:serviceaccount:mesh:reader".to_owned(),
             serial: String::new(),
             undo,
         })
@@ -162,10 +162,7 @@ async fn users_get_certificates_for_an_hour_and_readers_change_nothing() {
         let user = clustermesh_process::identity::user_id(
             &CertificateDer::from_pem_file(&files.cert).unwrap(),
         );
-        assert_eq!(
-            user.as_deref(),
-            is_operator.then_some("system:serviceaccount:mesh:operator")
-        );
+        assert_eq!(user, Some(format!("system:serviceaccount:mesh:{account}")));
         let client = cluster.client(files);
         client.mesh_status().await.unwrap();
         client.traffic(1, false).await.unwrap();

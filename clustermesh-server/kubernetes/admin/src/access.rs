@@ -287,6 +287,11 @@ impl Issuer {
         };
         let answer = enrol_over(stream, SERVER_NAME, &asking, &self.key).await;
         answer.map_err(|error| match error {
+            EnrolError::Call(call)
+                if call.is_denied() && call.to_string().contains(" is revoked") =>
+            {
+                Failure::Final(call.into())
+            }
             EnrolError::Call(call) if call.is_denied() => Failure::OfReplica(format!(
                 "it gives users no certificates, so its image may be older than the chart ({call})"
             )),
