@@ -220,7 +220,9 @@ pub async fn reinstall(scene: &mut Scene) -> Result<Measured> {
         std::fs::write(root.join("etc/cni/net.d/05-cilium.conflist"), former)?;
     }
     let log = a.folder().join("install.log");
-    let first = Process::start("install", cli(tools, a).arg("install"), &log)?;
+    // B does not encrypt, so an encrypting A would cut it off.
+    let install = "install --set=encryption.interCluster=false";
+    let first = Process::start("install", cli(tools, a).args(install.split(' ')), &log)?;
     until("`install` applies the chart", || async {
         Ok(std::fs::read_to_string(&log)?
             .contains("applying chart")
@@ -237,7 +239,7 @@ pub async fn reinstall(scene: &mut Scene) -> Result<Measured> {
     ] {
         ensure!(said.contains(expected), "{said}");
     }
-    json(tools, a, "install").await?;
+    json(tools, a, install).await?;
     scheduling::until_unavailable(b, &[down]).await?;
     b.kubectl(&format!("delete {broken} -n {PRODUCT_NAMESPACE}"))
         .await?;
