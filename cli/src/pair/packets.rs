@@ -3,9 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::settings::STRICT_CUTS_OFF;
 use clustermesh_conditions::mesh::PeerPath;
 use clustermesh_kubernetes_admin::access::Installation;
 use clustermesh_kubernetes_admin::connect::Connected;
+use clustermesh_rpc::v1::MeshStatusResponse;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -32,8 +35,8 @@ pub(super) async fn check(
     let (mut verified, mut encrypted) = (true, Some(true));
     let mut paths = json!({});
     for (from, found) in [(one, there), (other, back)] {
-        let path = match found {
-            Ok(path) => path,
+        let (path, mismatch) = match found {
+            Ok(found) => found,
             // A user who may write the Secrets need not be allowed to ask the server.
             Err(error) => {
                 output::note(&format!("packets are not verified: {error:#}"));
@@ -43,7 +46,7 @@ pub(super) async fn check(
         };
         let mut text = path.finding();
         if path.is_faulty() {
-            text += &format!("; {}", path.remedy());
+            text += &format!("; {}", mismatch.unwrap_or_else(|| path.remedy()));
             ensure!(
                 path.passing > 0,
                 "the clusters have each other's records, but {text}"
@@ -78,20 +81,36 @@ pub(super) async fn check(
     )
 }
 
-/// Returns the findings once all nodes get answers, or when waiting no longer helps.
+/// The cause and remedy if the clusters disagree about encryption. No open port would help then.
+fn mismatch(status: &MeshStatusResponse, peer: &str) -> Option<String> {
+    let (entries, node) = (
+        &status.conditions.as_ref()?.entries,
+        format!("node {peer}/"),
+    );
+    let is_of_peer =
+        |entry: &&Condition| entry.object.starts_with(&node) || entry.cause.starts_with(&node);
+    let found = entries
+        .iter()
+        .filter(is_of_peer)
+        .find(|entry| STRICT_CUTS_OFF.matches(entry))?;
+    Some(format!("{}: {}", found.cause, found.remedy))
+}
+
+/// Returns the findings and any [`mismatch`] once all nodes get answers, or when waiting no longer helps.
 async fn settled(
     cluster: &Installation,
     peer: &str,
     connected: &Connected,
     limit: Duration,
-) -> Result<PeerPath> {
+) -> Result<(PeerPath, Option<String>)> {
     let client = client_of(cluster).await?;
     let begun = Instant::now();
     loop {
         let status = timeout(ANSWER_TIMEOUT, client.mesh_status()).await;
         let status = status.with_context(|| format!("the server of {cluster} does not answer"));
-        let found: Result<PeerPath> = status.and_then(|status| Ok(PeerPath::of(&status?, peer)));
-        let patience = match &found {
+        let status = status.and_then(|status| Ok(status?));
+        let found = status.map(|status| (PeerPath::of(&status, peer), mismatch(&status, peer)));
+        let patience = match found.as_ref().map(|(path, _)| path) {
             Ok(path) if path.is_faulty() => CUT_OFF_WAIT,
             // The agents are still starting.
             Ok(path) if path.encrypts.is_none() => CUT_OFF_WAIT,
