@@ -28,6 +28,9 @@ const PROGRAMS: [&str; 8] = [
     "ip",
 ];
 
+/// The check before an upgrade names this change for each cluster that has a peer.
+const UPGRADE: &str = "upgrade --accept nodes_closed_to_guests";
+
 pub async fn released(scene: &mut Scene) -> Result<Measured> {
     let release = Tools {
         binaries: older::programs().await?,
@@ -63,7 +66,7 @@ pub async fn released(scene: &mut Scene) -> Result<Measured> {
             "`status` of the release has no storeID"
         );
         tokio::select! {
-            upgraded = with_values(&scene.tools, cluster, "upgrade", values.clone()) => upgraded?,
+            upgraded = with_values(&scene.tools, cluster, UPGRADE, values.clone()) => upgraded?,
             Err(error) = ask_without_end(cluster) => return Err(error),
         }
         check_upgraded(&scene.tools, cluster, &store_id).await?;
