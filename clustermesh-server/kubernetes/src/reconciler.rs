@@ -50,11 +50,12 @@ where
         Purpose::Task,
         "cannot watch Kubernetes, so changes are noticed late",
     );
+    let object = format!("{}/{}", api.resource_url(), name.unwrap_or_default());
     let start = move || watcher(api.clone(), config.clone()).boxed();
-    let first = (start(), start, step, BACKOFF, false);
+    let first = (start(), start, step, object, BACKOFF, false);
     stream::unfold(
         first,
-        |(mut events, start, step, mut backoff, has_failed)| async move {
+        |(mut events, start, step, object, mut backoff, has_failed)| async move {
             if has_failed {
                 sleep(backoff.pause()).await;
             }
@@ -67,7 +68,7 @@ where
                 Err(failure) => {
                     let (code, error) = describe(failure);
                     // A kind without its CRD has no objects to miss.
-                    step.set((code != Some(NOT_FOUND)).then_some(error));
+                    step.set((code != Some(NOT_FOUND)).then(|| format!("{object}: {error}")));
                     // The watcher would repeat a refused request for ever, and never list again.
                     if code.is_some() {
                         events = start();
@@ -75,7 +76,10 @@ where
                 }
             }
             let has_failed = event.is_err();
-            Some((event.ok(), (events, start, step, backoff, has_failed)))
+            Some((
+                event.ok(),
+                (events, start, step, object, backoff, has_failed),
+            ))
         },
     )
     .boxed()
