@@ -186,7 +186,14 @@ async fn step(
             }
             return Ok(Progress::Again);
         }
-        Step::Wait(reason) => return Ok(explain(args, reason)),
+        Step::Wait(reason) => {
+            if let Some(next) = seats.group.after_drain(&view, args.replicas)
+                && copy::lacks(client, args).await?.is_none()
+            {
+                return found_without_data(client, args, seats, next).await;
+            }
+            return Ok(explain(args, reason));
+        }
     };
     Ok(Progress::Done(entered(args, &seats, is_new), None))
 }
@@ -280,7 +287,7 @@ async fn found_without_data(
         );
         warn!(
             generation,
-            "all replicas have lost their Nodes or disks; starting a new generation from {source}"
+            "no replica can bring its data; starting a new generation from {source}"
         );
     }
     Ok(Progress::Done(entered(args, &seats, !has_run), snapshot))

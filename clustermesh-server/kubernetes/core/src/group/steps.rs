@@ -116,6 +116,15 @@ impl Group {
         }
     }
 
+    /// The next generation, if the only replica has left a drained node without handing its data over. Waiting for that node would
+    /// keep the cluster without a server, so this pod may start from a complete copy.
+    pub fn after_drain(&self, view: &View, replicas: usize) -> Option<Self> {
+        let is_drained = |node: &&String| view.hosts.get(*node) == Some(&Host::Leaving);
+        let is_alone = replicas == 1 && self.seats.len() == 1 && view.members.is_none();
+        let has_left = !self.is_home(&view.here) && self.vacant(view).iter().any(is_drained);
+        (is_alone && has_left).then(|| self.successor(view))
+    }
+
     /// The record with this replica's new URL, if it has one. The others dial it there, also without a quorum.
     fn readdressed(&self, view: &View) -> Option<Self> {
         let seat = self.seats.get(&view.here)?;
