@@ -260,6 +260,26 @@ pub fn plan_revoke_token(reader: &dyn Reader, id: &str) -> Result<Plan<()>, Enro
     })
 }
 
+/// Plans that a token has only so many uses `left`, because the store has lost the others.
+pub(crate) fn plan_lost_uses(
+    reader: &dyn Reader,
+    id: &str,
+    token: TokenRecord,
+    left: u32,
+) -> crate::Txn {
+    let mut draft = Draft::new(reader);
+    draft.guard(token_key(id));
+    draft.put(
+        token_key(id),
+        write(&TokenRecord {
+            uses_left: left,
+            ..token
+        }),
+    );
+    Removed::Use(id, left).note(&mut draft);
+    draft.into_txn()
+}
+
 /// Deletes all tokens and approvals, and the key that the lines of groups pin. Machines that joined with them stay.
 ///
 /// Call it before the rotation bars its CAs, because the receipt must match a backup from before.
@@ -331,8 +351,10 @@ pub fn plan_redeem(
             Some(_) => EnrolmentError::UsedUpToday { id, uses },
             None => EnrolmentError::UsedUp { id, uses },
         })?;
-        if token.uses_left == 0 && of_group.is_none() {
-            Removed::UsedToken(&asked.token).note(&mut draft);
+        match token.uses_left {
+            _ if of_group.is_some() => {}
+            0 => Removed::UsedToken(&asked.token).note(&mut draft),
+            left => Removed::Use(&asked.token, left).note(&mut draft),
         }
     }
     draft.put(key, write(&token));

@@ -4,7 +4,7 @@ use clustermesh_api::ledger::{RECEIPTS_PER_CLASS_MAX, REMOVED_PREFIX};
 use clustermesh_api::roster::Incarnation;
 use sha2::{Digest as _, Sha256};
 
-use crate::{Draft, Reader as _};
+use crate::{Draft, Reader};
 
 /// Agents and peers read nothing below the allocator's prefix.
 pub(crate) const SECRET_KEY: &str = "clustermesh.io/alloc/receipts/key";
@@ -18,6 +18,8 @@ pub(crate) enum Removed<'a> {
     Token(&'a str),
     /// The same, by its last use.
     UsedToken(&'a str),
+    /// One of its other uses, by the number of uses that were left afterwards.
+    Use(&'a str, u32),
     /// That of a VM, after its use or denial. By the VM's name, the hash of its key, and the approval's end.
     Approval(&'a str, &'a str, i64),
     /// By the hash of its secret.
@@ -33,6 +35,51 @@ pub(crate) enum Removed<'a> {
     AllGrants(usize),
     /// That of a peer, user or node, by its serial number.
     Certificate(&'a str),
+    /// A user of Kubernetes, by name and the number of its readmissions. Its receipt is [sealed](is_sealed).
+    User(&'a str, u32),
+    /// A peer of the Secret, by its name and the identity of its connection. Its receipt is sealed too.
+    Connection(&'a str, &'a str),
+}
+
+pub(crate) const SEALED: &str = "sealed";
+
+/// The secret has a fixed length, and a truncated hash cannot be extended.
+fn keyed_hash(secret: &[u8], subject: &str) -> u64 {
+    let hash = Sha256::new()
+        .chain_update(secret)
+        .chain_update(subject)
+        .finalize();
+    hash.iter()
+        .take(8)
+        .fold(0, |all, byte| all << 8 | u64::from(*byte))
+}
+
+/// Replaces the lower half by a MAC of the upper one.
+fn seal(secret: &[u8], receipt: u64) -> u64 {
+    let upper = receipt >> 32;
+    upper << 32 | keyed_hash(secret, &format!("seal {upper}")) >> 32
+}
+
+/// Whether the store has made this receipt, of somebody whom it does not list. It then keeps the receipt, and looks it up when they come.
+pub(crate) fn is_sealed(secret: &[u8], receipt: u64) -> bool {
+    seal(secret, receipt) == receipt
+}
+
+pub(crate) fn key_of(class: &str, receipt: u64) -> String {
+    format!("{REMOVED_PREFIX}{class}/{receipt:016x}")
+}
+
+/// Adds a receipt to a plan.
+pub(crate) fn keep(draft: &mut Draft<'_>, class: &str, receipt: u64) {
+    let number = |value: &[u8]| serde_json::from_slice::<u64>(value).unwrap_or(0);
+    let held = draft.list(format!("{REMOVED_PREFIX}{class}/").as_bytes());
+    let newest = held.iter().map(|kv| number(&kv.value)).max().unwrap_or(0);
+    if held.len() >= RECEIPTS_PER_CLASS_MAX
+        && let Some(oldest) = held.into_iter().min_by_key(|kv| number(&kv.value))
+    {
+        draft.delete(oldest.key);
+    }
+    draft.put(key_of(class, receipt), newest.saturating_add(1).to_string());
 }
 
 impl Removed<'_> {
@@ -48,50 +95,39 @@ impl Removed<'_> {
             Self::Founder(name, of, version) => format!("founder {name} {} {version}", of.number),
             Self::AllGrants(barred) => format!("grants {barred}"),
             Self::Certificate(serial) => format!("certificate {serial}"),
+            Self::Use(id, left) => format!("use {id} {left}"),
+            Self::User(name, readmissions) => format!("user {readmissions} {name}"),
+            Self::Connection(name, identity) => format!("connection {name} {identity}"),
         };
-        // The secret has a fixed length, and a truncated hash cannot be extended.
-        let hash = Sha256::new()
-            .chain_update(secret)
-            .chain_update(subject)
-            .finalize();
-        hash.iter()
-            .take(8)
-            .fold(0, |all, byte| all << 8 | u64::from(*byte))
+        match keyed_hash(secret, &subject) {
+            receipt if self.class() == SEALED => seal(secret, receipt),
+            receipt => receipt,
+        }
     }
 
     /// Ordinary joins have a class of their own, so that they displace no revocation.
     const fn class(self) -> &'static str {
         match self {
-            Self::UsedToken(_) | Self::Approval(..) | Self::Invitation(_) => "used",
+            Self::UsedToken(_) | Self::Use(..) | Self::Approval(..) | Self::Invitation(_) => "used",
+            Self::User(..) | Self::Connection(..) => SEALED,
             _ => "revoked",
         }
     }
 
     pub(crate) fn key(self, secret: &[u8]) -> String {
-        format!(
-            "{REMOVED_PREFIX}{}/{:016x}",
-            self.class(),
-            self.receipt(secret)
-        )
+        key_of(self.class(), self.receipt(secret))
+    }
+
+    /// Whether the store has its receipt.
+    pub(crate) fn is_noted(self, reader: &dyn Reader) -> bool {
+        let secret = reader.get(SECRET_KEY.as_bytes());
+        secret.is_some_and(|kv| reader.get(self.key(&kv.value).as_bytes()).is_some())
     }
 
     /// Adds its receipt to a plan.
     pub(crate) fn note(self, draft: &mut Draft<'_>) {
-        let Some(secret) = draft.get(SECRET_KEY.as_bytes()) else {
-            return;
-        };
-        let prefix = format!("{REMOVED_PREFIX}{}/", self.class());
-        let number = |value: &[u8]| serde_json::from_slice::<u64>(value).unwrap_or(0);
-        let held = draft.list(prefix.as_bytes());
-        let newest = held.iter().map(|kv| number(&kv.value)).max().unwrap_or(0);
-        if held.len() >= RECEIPTS_PER_CLASS_MAX
-            && let Some(oldest) = held.into_iter().min_by_key(|kv| number(&kv.value))
-        {
-            draft.delete(oldest.key);
+        if let Some(secret) = draft.get(SECRET_KEY.as_bytes()) {
+            keep(draft, self.class(), self.receipt(&secret.value));
         }
-        draft.put(
-            self.key(&secret.value),
-            newest.saturating_add(1).to_string(),
-        );
     }
 }

@@ -10,13 +10,13 @@ use clustermesh_api::ledger::{RECEIPTS_PER_CLASS_MAX, REMOVED_PREFIX, receipt};
 
 use crate::allocate::Plan;
 use crate::enrolment::{self, approvals, machines, tokens};
-use crate::receipt::{Removed, SECRET_KEY};
+use crate::receipt::{Removed, SEALED, SECRET_KEY, is_sealed, keep, key_of};
 use crate::{ClusterSettings, Draft, Reader, roster, trust};
 
 /// Below it, a member keeps the receipts of each founder.
 const WITNESSED_PREFIX: &str = "clustermesh.io/alloc/receipts/of/";
 /// The receipts that count in one message.
-pub const RECEIPTS_MAX: usize = 2 * RECEIPTS_PER_CLASS_MAX;
+pub const RECEIPTS_MAX: usize = 3 * RECEIPTS_PER_CLASS_MAX;
 
 /// Gives a store its key, unless it has one.
 pub fn ensure_secret(draft: &mut Draft<'_>, random: u128) {
@@ -65,6 +65,29 @@ pub fn plan_repeat(
         let plan = enrolment::plan_revoke_token(reader, &id).ok()?;
         Some((plan.txn, format!("token {id}")))
     };
+    // The uses before the last so many have no receipts any more.
+    let of_uses = || {
+        let kept = u32::try_from(RECEIPTS_PER_CLASS_MAX).unwrap_or(u32::MAX);
+        tokens(reader).into_iter().find_map(|(id, token)| {
+            let mut later = token.uses_left.saturating_sub(kept).max(1)..token.uses_left;
+            let left =
+                later.find(|left| token.group.is_none() && is_lost(Removed::Use(&id, *left)))?;
+            Some((
+                enrolment::plan_lost_uses(reader, &id, token, left),
+                format!("uses of token {id}"),
+            ))
+        })
+    };
+    let of_sealed = || {
+        let secret = &secret.as_ref()?.value;
+        let is_due = |receipt: &&u64| {
+            is_sealed(secret, **receipt)
+                && reader.get(key_of(SEALED, **receipt).as_bytes()).is_none()
+        };
+        let (receipt, mut draft) = (*lost.iter().find(is_due)?, Draft::new(reader));
+        keep(&mut draft, SEALED, receipt);
+        Some((draft.into_txn(), "a user or a peer".to_owned()))
+    };
     let of_approvals = || {
         let mut all = approvals(reader).into_iter();
         let (name, approval) = all.find(|(name, of)| {
@@ -108,6 +131,8 @@ pub fn plan_repeat(
     };
     let found = of_rotation()
         .or_else(of_tokens)
+        .or_else(of_uses)
+        .or_else(of_sealed)
         .or_else(of_approvals)
         .or_else(of_roster)
         .or_else(of_machines);
@@ -116,6 +141,67 @@ pub fn plan_repeat(
         txn: txn.unwrap_or_default(),
         result,
     }
+}
+
+/// The prefix of the receipts that [`is_disconnected`] reads.
+#[must_use]
+pub fn sealed_prefix() -> String {
+    format!("{REMOVED_PREFIX}{SEALED}/")
+}
+
+/// Plans the end of one `connection` with a peer. The Secret of peers may be restored from an earlier backup, and must not undo it.
+#[must_use]
+pub fn plan_disconnect(reader: &dyn Reader, peer: &str, connection: &str) -> Plan<()> {
+    plan_note(reader, Removed::Connection(peer, connection))
+}
+
+/// Whether that has happened.
+#[must_use]
+pub fn is_disconnected(reader: &dyn Reader, peer: &str, connection: &str) -> bool {
+    Removed::Connection(peer, connection).is_noted(reader)
+}
+
+fn plan_note(reader: &dyn Reader, removed: Removed<'_>) -> Plan<()> {
+    let mut draft = Draft::new(reader);
+    removed.note(&mut draft);
+    Plan {
+        txn: draft.into_txn(),
+        result: (),
+    }
+}
+
+fn readmissions(orders: &trust::Orders, user: &str) -> u32 {
+    orders.readmissions.get(user).copied().unwrap_or(0)
+}
+
+/// Plans the receipt of a revoked user of Kubernetes.
+#[must_use]
+pub fn plan_refusal(reader: &dyn Reader, user: &str) -> Plan<()> {
+    plan_note(
+        reader,
+        Removed::User(user, readmissions(&trust::orders(reader), user)),
+    )
+}
+
+/// Whether this user of Kubernetes is revoked. After a restore, only a receipt says so.
+#[must_use]
+pub fn is_refused(reader: &dyn Reader, user: &str) -> bool {
+    let orders = trust::orders(reader);
+    orders.refused_users.contains(user)
+        || Removed::User(user, readmissions(&orders, user)).is_noted(reader)
+}
+
+/// Plans to admit that user again. Its receipts count no longer, so no witness can revoke it by showing one.
+#[must_use]
+pub fn plan_readmission(reader: &dyn Reader, user: &str) -> Plan<()> {
+    trust::plan_orders(reader, |orders| {
+        let mut later = readmissions(orders, user).saturating_add(1)..u32::MAX;
+        let unused = later.find(|count| !Removed::User(user, *count).is_noted(reader));
+        orders
+            .readmissions
+            .extend(unused.map(|count| (user.to_owned(), count)));
+        orders.refused_users.remove(user);
+    })
 }
 
 /// The receipts that a member keeps for a founder.
@@ -181,9 +267,13 @@ mod tests {
     }
 
     fn join(lab: &mut Lab, name: &str) {
+        join_by(lab, name, name);
+    }
+
+    fn join_by(lab: &mut Lab, token: &str, name: &str) {
         let asked = Redemption {
             cluster: lab.settings.name.clone(),
-            token: name.to_owned(),
+            token: token.to_owned(),
             secret_sha256: String::new(),
             node: name.to_owned(),
             key_sha256: name.to_owned(),
@@ -287,6 +377,50 @@ mod tests {
             Vec::from_iter(trust::orders(&backup.reader).unlisted),
             ["0a"]
         );
+    }
+
+    #[test]
+    fn a_backup_refuses_users_and_peers_that_it_has_never_known() {
+        let (mut later, mut backup) = (lab(1), lab(1));
+        let plan = plan_refusal(&later.reader, "bob");
+        commit(&mut later.reader, plan);
+        let plan = plan_disconnect(&later.reader, "west", "first");
+        commit(&mut later.reader, plan);
+        let mut shown = receipts(&later.reader);
+        shown.extend(0..1_000);
+        assert_eq!(repeated(&mut backup, &shown).len(), 2);
+        assert!(is_refused(&backup.reader, "bob") && !is_refused(&backup.reader, "eve"));
+        assert!(is_disconnected(&backup.reader, "west", "first"));
+        assert!(!is_disconnected(&backup.reader, "west", "second"));
+        assert!(repeated(&mut lab(2), &shown).is_empty());
+
+        let plan = plan_readmission(&backup.reader, "bob");
+        commit(&mut backup.reader, plan);
+        assert!(repeated(&mut backup, &shown).is_empty());
+        assert!(!is_refused(&backup.reader, "bob"));
+    }
+
+    #[test]
+    fn a_backup_gives_a_token_no_use_back() {
+        let [mut later, mut backup] = [1, 1].map(|secret| {
+            let mut lab = lab(secret);
+            let token = TokenRecord {
+                uses: 5,
+                uses_left: 5,
+                ..tokens(&lab.reader).remove(0).1
+            };
+            let plan = plan_create_token(&lab.reader, "many", &token, 0).unwrap();
+            commit(&mut lab.reader, plan);
+            lab
+        });
+        for name in ["one", "two", "three"] {
+            join_by(&mut later, "many", name);
+        }
+        assert_eq!(
+            repeated(&mut backup, &receipts(&later.reader)),
+            ["uses of token many"]
+        );
+        assert_eq!(tokens(&backup.reader), tokens(&later.reader));
     }
 
     #[test]

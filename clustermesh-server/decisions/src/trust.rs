@@ -137,6 +137,9 @@ pub struct Orders {
     /// Revoked users of Kubernetes. RBAC may still allow them new certificates, for example through a group.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub refused_users: BTreeSet<String>,
+    /// How often each of those was admitted again.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub readmissions: BTreeMap<String, u32>,
     /// CAs from before a forced rotation. Enrolment takes no VM back whose last certificate is theirs.
     pub barred: BTreeSet<String>,
 }
