@@ -36,6 +36,9 @@ pub const OWN_PREFIX: &str = "clustermesh.io/";
 pub const SECRETS_PREFIX: &str = "clustermesh.secrets/";
 /// Prefix of the allocator's bookkeeping, which agents do not see.
 pub const ALLOC_PREFIX: &str = "clustermesh.io/alloc/";
+/// The CLI describes here a command that changes only running daemons, as JSON with `name`, `action` and `fields`. The
+/// history adds the author.
+pub const COMMAND_KEY: &str = "clustermesh.io/alloc/history/command";
 /// It exists once a Workload has had [`LOCAL_LABEL`](crate::records::LOCAL_LABEL). Until then, peers get records unread.
 pub const HAS_LOCAL_WORKLOADS_KEY: &str = "clustermesh.io/alloc/has-local-workloads";
 /// Prefix of stored Workloads.

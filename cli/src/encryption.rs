@@ -54,6 +54,9 @@ pub async fn run(global: &GlobalArgs, args: &EncryptionArgs) -> Result<()> {
             }
             EncryptionCommand::Rotate(_) => "rotate".to_owned(),
         };
+        if matches!(args.command, EncryptionCommand::Rotate(_)) {
+            crate::authorship::record(global, "all nodes", "key rotation ordered", json!({})).await;
+        }
         return agent::run(global, &args.agent, &cluster, format!("encryption {line}")).await;
     }
     let channel = local::connect(&args.agent.socket)

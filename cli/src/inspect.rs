@@ -16,10 +16,12 @@ use clustermesh_process::logging::check_levels;
 use clustermesh_rpc::v1::InspectionRequest;
 use clustermesh_rpc::v1::inspection_client::InspectionClient;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::agent::DEFAULT_SOCKET;
+use crate::authorship;
 use crate::connect::{Way, connect, explain};
 use crate::flows;
 use crate::global::{GlobalArgs, Output, parse_life};
@@ -53,6 +55,20 @@ pub struct TargetArgs {
     /// The daemons of this machine, by the socket of their agent [default: /run/clustermesh/agent.sock]
     #[arg(long, value_name = "FILE", env = "CLUSTERMESH_AGENT_SOCKET")]
     socket: Option<PathBuf>,
+}
+
+impl TargetArgs {
+    /// The agent's socket, if the daemons of this machine are meant.
+    fn local_socket(&self, global: &GlobalArgs) -> Option<&Path> {
+        let default = Path::new(DEFAULT_SOCKET);
+        let is_node = global.access.is_some() && default.parent().is_some_and(Path::exists);
+        let is_remote = self.server.is_some()
+            || self.node.is_some()
+            || self.controller
+            || global.names_cluster();
+        let is_local = is_node || self.socket.is_some() || self.process.is_some();
+        (is_local && !is_remote).then(|| self.socket.as_deref().unwrap_or(default))
+    }
 }
 
 #[derive(Debug, Args)]
@@ -117,6 +133,21 @@ pub async fn log_level(global: &GlobalArgs, args: &LogLevelArgs) -> Result<()> {
         seconds: args.duration.as_secs().try_into().unwrap_or(u32::MAX),
     };
     let answers = ask(global, &args.target, &request).await?;
+    let hosts = BTreeSet::from_iter(answers.processes.iter().map(|of| of.host.as_str()));
+    // Root on a node has no certificate of a person.
+    if request.log_filter.is_some()
+        && !hosts.is_empty()
+        && args.target.local_socket(global).is_none()
+    {
+        let fields = json!({"filter": request.log_filter, "seconds": request.seconds});
+        authorship::record(
+            global,
+            &Vec::from_iter(hosts).join(", "),
+            "log level changed",
+            fields,
+        )
+        .await;
+    }
     let mut table = Table::new(&["HOST", "PROCESS", "ENDS IN", "FILTER"]);
     for Process { host, report } in &answers.processes {
         let left = report
@@ -153,13 +184,8 @@ async fn ask(global: &GlobalArgs, args: &TargetArgs, request: &Request) -> Resul
         let cluster = Installation::find(&global.target()).await?;
         return of_pods(&cluster, Pods::Controllers, None, request).await;
     }
-    let default = Path::new(DEFAULT_SOCKET);
-    let is_node = global.access.is_some() && default.parent().is_some_and(Path::exists);
-    if args.server.is_none()
-        && !global.names_cluster()
-        && (is_node || args.socket.is_some() || process.is_some())
-    {
-        return of_machine(args.socket.as_deref().unwrap_or(default), process, request).await;
+    if let Some(socket) = args.local_socket(global) {
+        return of_machine(socket, process, request).await;
     }
     ensure!(process.is_none(), "--process needs --node");
     of_servers(global, args.server.as_deref().unwrap_or_default(), request).await

@@ -3,6 +3,7 @@
 mod agent;
 mod alarm;
 mod args;
+mod authorship;
 mod bgp;
 mod ca;
 mod check;

@@ -1,5 +1,6 @@
-//! Describes the commands that change no manifest: edits of the roster, orders about the CA, and upgrades of VMs.
+//! Describes the commands that change no manifest: edits of the roster, orders about the CA, upgrades of VMs, and orders to daemons.
 
+use clustermesh_api::keys::COMMAND_KEY;
 use clustermesh_api::roster::ROSTER_KEY;
 use clustermesh_decisions::rollout::BATCH_KEY;
 use clustermesh_decisions::roster::Membership;
@@ -9,7 +10,7 @@ use serde_json::{Map, Value, json};
 use crate::describe::Sides;
 
 /// The keys that these commands change.
-pub(crate) const KEYS: [&str; 3] = [ROSTER_KEY, ORDERS_KEY, BATCH_KEY];
+pub(crate) const KEYS: [&str; 4] = [ROSTER_KEY, ORDERS_KEY, BATCH_KEY, COMMAND_KEY];
 
 /// A change in the words of the command, with the fields that it has changed. The stored values also have secrets.
 pub(crate) struct Described {
@@ -31,6 +32,8 @@ pub(crate) fn describe(key: &[u8], values: Sides<&[u8]>) -> Option<Described> {
             side.and_then(|of| serde_json::from_slice(of).ok())
                 .unwrap_or_default()
         }))
+    } else if key == COMMAND_KEY.as_bytes() {
+        of_daemons(&serde_json::from_slice(values[1]?).ok()?)
     } else {
         of_batch(serde_json::from_slice(values[1]?).ok()?)
     }
@@ -106,11 +109,11 @@ fn of_orders([old, new]: [Orders; 2]) -> Option<Described> {
     });
     let mut revoked = new.revoked_before.iter();
     let revoked = revoked.find(|(name, time)| old.revoked_before.get(*name) != Some(time));
+    let mut readmitted = new.readmissions.iter();
+    let readmitted = readmitted.find(|(name, count)| old.readmissions.get(*name) != Some(count));
     let (name, action) = match (revoked, &rotations) {
         (Some((name, _)), _) => (name.clone(), "revoked"),
-        _ if let Some(name) = old.refused_users.difference(&new.refused_users).next() => {
-            (format!("user/{name}"), "admitted again")
-        }
+        _ if let Some((name, _)) = readmitted => (format!("user/{name}"), "admitted again"),
         _ if new.crls.len() > old.crls.len() => ("a certificate".to_owned(), "revoked"),
         (None, [old, new]) if old == new => return None,
         (None, [_, None]) => ("ca".to_owned(), "rotation ended"),
@@ -122,6 +125,19 @@ fn of_orders([old, new]: [Orders; 2]) -> Option<Described> {
         name,
         action,
         sides: rotations,
+    })
+}
+
+/// The client chooses only among these actions, so that its entry cannot pass for another change.
+fn of_daemons(command: &Value) -> Option<Described> {
+    let known = ["log level changed", "key rotation ordered"];
+    Some(Described {
+        kind: "Daemons",
+        name: command["name"].as_str()?.to_owned(),
+        action: known
+            .into_iter()
+            .find(|action| command["action"] == *action)?,
+        sides: [None, Some(command["fields"].clone())],
     })
 }
 
@@ -198,6 +214,17 @@ mod tests {
             of.redeem(&newcomer("dev"), "HASH", 1).unwrap()
         });
         step("Mesh this cluster left", &Membership::leave);
+    }
+
+    #[test]
+    fn a_client_can_describe_only_orders_to_daemons() {
+        let told = |action: &str| {
+            let value = json!({"name": "n1", "action": action, "fields": {"filter": "debug"}});
+            said(COMMAND_KEY, [b"", value.to_string().as_bytes()])
+        };
+        let (line, fields) = told("log level changed").unwrap();
+        assert!(line == "Daemons n1 log level changed" && fields.contains("debug"));
+        assert_eq!(told("revoked"), None);
     }
 
     #[test]
