@@ -41,6 +41,7 @@ pub mod manifest;
 pub mod mutants;
 pub mod names;
 pub mod pattern;
+pub mod peer_secret;
 mod problems;
 pub mod reach;
 pub mod record;

@@ -97,6 +97,7 @@ pub async fn run(global: &GlobalArgs, args: CaArgs) -> Result<()> {
                     name,
                     serial,
                     undo,
+                    disconnects: false,
                 },
             )
             .await
@@ -207,10 +208,7 @@ async fn revoke(global: &GlobalArgs, request: RevokeHolderRequest) -> Result<()>
     let RevokeHolderResponse { serials, ended } = client.revoke_holder(request).await?;
     if undo {
         return match global.output {
-            Output::Table => output::print(&format!(
-                "user {name} may get certificates again
-"
-            )),
+            Output::Table => output::print(&format!("user {name} may get certificates again\n")),
             Output::Json => output::json(&json!({kind: name, "action": "admitted"})),
         };
     }
@@ -299,7 +297,14 @@ fn show(global: &GlobalArgs, status: &CaStatus) -> Result<()> {
             "stage": status.stage().as_str_name().to_lowercase(),
             "authorities": Vec::from_iter(authorities),
             "holders": Vec::from_iter(holders),
+            "revoked_users": status.revoked_users,
         }));
+    }
+    if !status.revoked_users.is_empty() {
+        output::note(&format!(
+            "revoked users: {}",
+            output::printable(&status.revoked_users.join(", "))
+        ));
     }
     let word = |is: bool| if is { "yes" } else { "no" }.to_owned();
     let expiry = |seconds| date(seconds).unwrap_or_else(|| "-".to_owned());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Error, Result, anyhow, bail};
-use clustermesh_client::{Client, ClientConfig, ClientError, NO_LEADER, Route, TlsPaths};
+use clustermesh_client::{Client, ClientConfig, ClientError, NO_LEADER, Route, TlsMaterial};
 use clustermesh_kubernetes_admin::access::{Access, Installation, NoKubeconfig, wait_until_ready};
 use clustermesh_process::{CertificateSubject, Organisation, said_once};
 use clustermesh_rpc::v1::ConnectionFailure as Failure;
@@ -94,10 +94,10 @@ pub async fn client_of(cluster: &Installation) -> Result<Client> {
 /// The client's settings, from the flags that name a server and a certificate.
 pub fn config(global: &GlobalArgs) -> Result<ClientConfig> {
     let tls = match (&global.ca, &global.cert, &global.key) {
-        (Some(ca), Some(cert), Some(key)) => Some(TlsPaths {
-            ca: ca.clone(),
-            cert: cert.clone(),
-            key: key.clone(),
+        (Some(ca), Some(cert), Some(key)) => Some(TlsMaterial {
+            ca: ca.into(),
+            cert: cert.into(),
+            key: key.into(),
         }),
         (None, None, None) => None,
         (ca, cert, key) => {

@@ -213,6 +213,7 @@ async fn revoke(cluster: &Installation, peer: &str) -> Result<()> {
     let request = RevokeHolderRequest {
         kind: "peer".to_owned(),
         name: peer.to_owned(),
+        disconnects: true,
         ..RevokeHolderRequest::default()
     };
     let revoked = async {

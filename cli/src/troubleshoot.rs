@@ -212,9 +212,9 @@ async fn ways(
     let mut checks = Vec::new();
     let mut known = String::new();
     if let Some(files) = &config.tls {
-        known = authorities(&files.ca);
-        let shown = files.cert.display().to_string();
-        checks.push(match Certificate::from_file(&files.cert) {
+        known = authorities(files.ca.place());
+        let shown = files.cert.to_string();
+        checks.push(match Certificate::from_file(files.cert.place()) {
             Ok(own) => judge::own_certificate(&shown, &own, unix_seconds(SystemTime::now())),
             Err(reason) => {
                 let remedy = format!("correct {}", words.cert);

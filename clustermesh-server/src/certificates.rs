@@ -2,7 +2,7 @@
 
 use clustermesh_process::tls::strangers::issuing_authority;
 use clustermesh_process::tls::{self, Fits};
-use clustermesh_process::{CertificateSubject, Organisation, ServerTls, TlsPaths};
+use clustermesh_process::{CertificateSubject, Organisation, ServerTls, TlsMaterial};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
@@ -14,10 +14,7 @@ use crate::trust::load_authority;
 /// # Errors
 /// The file, and when it is valid.
 pub fn check_valid_now(config: &Config) -> Result<(), String> {
-    let checked = config
-        .all_tls_paths()
-        .iter()
-        .try_for_each(tls::check_valid_now);
+    let checked = config.all_tls().iter().try_for_each(tls::check_valid_now);
     checked.map_err(|error| error.to_string())
 }
 
@@ -27,32 +24,29 @@ pub fn check_valid_now(config: &Config) -> Result<(), String> {
 /// The key at fault, and why.
 pub fn check(config: &Config) -> Result<(), String> {
     // Both roles are made of the same files, so one check finds what is wrong with them.
-    let load = |key: &str, paths: TlsPaths| {
+    let load = |key: &str, paths: TlsMaterial| {
         let loaded = ServerTls::load(paths);
         loaded.map(drop).map_err(|error| format!("{key}: {error}"))
     };
-    load("tls", config.server_tls_paths())?;
+    let own = TlsMaterial::from(config.server_tls_paths());
+    load("tls", own.clone())?;
     for peer in &config.peers {
-        load(
-            &format!("peers ({})", peer.name),
-            config.peer_tls_paths(peer),
-        )?;
+        load(&format!("peers ({})", peer.name), config.peer_tls(peer))?;
     }
     let replica_tls = config
         .replica
         .as_ref()
-        .map(|section| section.tls_paths(&config.tls));
+        .map(|section| TlsMaterial::from(section.tls_paths(&config.tls)));
     if let Some(paths) = replica_tls.clone() {
         load("replica.tls", paths)?;
     }
     if let Some(section) = &config.enrolment {
         load_authority(&section.ca_cert, &section.ca_key, &config.tls.ca)
             .map_err(|reason| format!("enrolment: {reason}"))?;
-        issuing_authority(&config.server_tls_paths())
-            .map_err(|error| format!("listen_enrolment: {error}"))?;
+        issuing_authority(&own).map_err(|error| format!("listen_enrolment: {error}"))?;
     }
     crate::spiffe::Issuer::load(config).map_err(|reason| format!("spiffe: {reason}"))?;
-    client_port(config)(&config.server_tls_paths())?;
+    client_port(config)(&own)?;
     replica_tls.map_or(Ok(()), |paths| replica_port(config)(&paths))
 }
 
@@ -60,7 +54,7 @@ pub fn check(config: &Config) -> Result<(), String> {
 pub fn client_port(config: &Config) -> impl Fits + Clone + use<> {
     let cluster = cluster(config);
     // Whoever talks to a cluster's server looks for its role; a plain store alone may have any certificate.
-    move |paths: &TlsPaths| match &cluster {
+    move |paths: &TlsMaterial| match &cluster {
         Some(cluster) => check_role("tls.cert", paths, Some(cluster)),
         None => Ok(()),
     }
@@ -69,15 +63,15 @@ pub fn client_port(config: &Config) -> impl Fits + Clone + use<> {
 /// Returns the check of the certificate towards the other replicas. It also applies when the file changes.
 pub fn replica_port(config: &Config) -> impl Fits + Clone + use<> {
     let cluster = cluster(config);
-    move |paths: &TlsPaths| check_role("replica.tls.cert", paths, cluster.as_deref())
+    move |paths: &TlsMaterial| check_role("replica.tls.cert", paths, cluster.as_deref())
 }
 
 fn cluster(config: &Config) -> Option<String> {
     config.cluster.as_ref().map(|cluster| cluster.name.clone())
 }
 
-fn check_role(key: &str, paths: &TlsPaths, cluster: Option<&str>) -> Result<(), String> {
-    let shown = paths.cert.display();
+fn check_role(key: &str, paths: &TlsMaterial, cluster: Option<&str>) -> Result<(), String> {
+    let shown = &paths.cert;
     let needed = || {
         let cluster = cluster.map_or_else(String::new, |name| format!(" of cluster {name}"));
         format!(
@@ -85,8 +79,11 @@ fn check_role(key: &str, paths: &TlsPaths, cluster: Option<&str>) -> Result<(), 
             Organisation::Server.as_str()
         )
     };
-    let held = CertificateDer::from_pem_file(&paths.cert)
+    let held = paths
+        .cert
+        .read()
         .map_err(|error| error.to_string())
+        .and_then(|text| CertificateDer::from_pem_slice(&text).map_err(|error| error.to_string()))
         .and_then(|leaf| {
             CertificateSubject::from_certificate(&leaf).map_err(|error| error.to_string())
         })

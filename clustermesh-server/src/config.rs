@@ -11,6 +11,7 @@ mod limits;
 mod members;
 mod peers;
 mod replica;
+mod secrets;
 mod spiffe;
 mod store_copy;
 
@@ -18,7 +19,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clustermesh_decisions::ClusterSettings;
-use clustermesh_process::TlsPaths;
+use clustermesh_process::{Pem, TlsMaterial, TlsPaths};
 use serde::{Deserialize, Serialize};
 
 pub use advertise::AdvertiseSection;
@@ -29,9 +30,10 @@ pub use enrolment::{EnrolmentSection, KubernetesSection};
 pub use history::HistoryConfig;
 pub use issuers::IssuerSection;
 pub use limits::LimitsConfig;
-pub use members::{KnownMember, Members, RosterSection};
-pub use peers::{MAX_ENDPOINTS_PER_PEER, PeerConfig, shared_ca_name};
+pub use members::{Declarations, KnownMember, Members, RosterSection};
+pub use peers::{MAX_ENDPOINTS_PER_PEER, Origin, PeerConfig};
 pub use replica::ReplicaSection;
+pub use secrets::SecretsSection;
 pub use spiffe::SpiffeSection;
 pub use store_copy::StoreCopySection;
 
@@ -102,6 +104,8 @@ pub struct Config {
     pub spiffe: Option<SpiffeSection>,
     /// The Kubernetes namespace that keeps a copy of the records. Absent: there is none.
     pub store_copy: Option<StoreCopySection>,
+    /// The Secrets of Kubernetes that have the CA, further peers and the keys of SVIDs. Absent: only files count.
+    pub secrets: Option<SecretsSection>,
     /// Clusters to copy from.
     #[serde(default)]
     pub peers: Vec<PeerConfig>,
@@ -303,10 +307,7 @@ impl Config {
                 reason,
             })?;
         config.resolve(path.parent().unwrap_or(Path::new("")));
-        for peer in &mut config.peers {
-            peer.allow_overlap.get_or_insert(peer.relay);
-        }
-        config.find_meeting_points();
+        config.complete_peers();
         Ok(config)
     }
 
@@ -362,18 +363,20 @@ impl Config {
         self.enrolment.as_ref()?.entry_point.then(|| urls.collect())
     }
 
-    /// The peers that the file lists. Only those can have certificates for the pair.
+    /// The peers that the file or the Secret lists. Only those can have certificates for the pair.
     pub fn listed_peers(&self) -> impl Iterator<Item = &PeerConfig> {
-        self.peers.iter().filter(|peer| !peer.is_of_roster)
+        self.peers
+            .iter()
+            .filter(|peer| peer.origin != Origin::Roster)
     }
 
-    /// TLS files of the client port, of each listed peer, and of the replicas' port.
+    /// TLS material of the client port, of each listed peer, and of the replicas' port.
     #[must_use]
-    pub fn all_tls_paths(&self) -> Vec<TlsPaths> {
-        let peers = self.listed_peers().map(|peer| self.peer_tls_paths(peer));
+    pub fn all_tls(&self) -> Vec<TlsMaterial> {
+        let peers = self.listed_peers().map(|peer| self.peer_tls(peer));
         let replica = self.replica.iter();
-        let replica = replica.map(|section| section.tls_paths(&self.tls));
-        let own = std::iter::once(self.server_tls_paths());
+        let replica = replica.map(|section| section.tls_paths(&self.tls).into());
+        let own = std::iter::once(self.server_tls_paths().into());
         own.chain(peers).chain(replica).collect()
     }
 
@@ -396,13 +399,14 @@ impl Config {
         }
     }
 
-    /// TLS files used towards `peer`.
+    /// TLS material used towards `peer`.
     #[must_use]
-    pub fn peer_tls_paths(&self, peer: &PeerConfig) -> TlsPaths {
-        TlsPaths {
-            ca: peer.ca.as_ref().unwrap_or(&self.tls.ca).clone(),
-            cert: peer.cert.as_ref().unwrap_or(&self.tls.cert).clone(),
-            key: peer.key.as_ref().unwrap_or(&self.tls.key).clone(),
+    pub fn peer_tls(&self, peer: &PeerConfig) -> TlsMaterial {
+        let or = |own: &Option<Pem>, default: &Path| own.clone().unwrap_or_else(|| default.into());
+        TlsMaterial {
+            ca: or(&peer.ca, &self.tls.ca),
+            cert: or(&peer.cert, &self.tls.cert),
+            key: or(&peer.key, &self.tls.key),
         }
     }
 
@@ -424,7 +428,7 @@ impl Config {
                     &mut peer.next_key,
                 ]
             })
-            .flatten();
+            .filter_map(|pem| pem.as_mut()?.file_mut());
         let replica = self.replica.iter_mut().flat_map(ReplicaSection::paths_mut);
         let enrolment = self.enrolment.iter_mut();
         let enrolment = enrolment.flat_map(EnrolmentSection::paths_mut);

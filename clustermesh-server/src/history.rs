@@ -122,7 +122,7 @@ impl History {
 /// Serves the history, and keeps it up to date.
 pub(crate) fn start(
     history: Option<&History>,
-    config: &Config,
+    (config, secrets): (&Config, Option<Secrets>),
     (store, metrics): (&Store, &Metrics),
     routes: &mut RoutesBuilder,
     tasks: &mut TaskGroup,
@@ -134,7 +134,7 @@ pub(crate) fn start(
     let Some(history) = history.cloned() else {
         return;
     };
-    if let Some(secrets) = config.store_copy.clone().map(Secrets) {
+    if let Some(secrets) = secrets {
         let metrics = metrics.controllers.clone();
         let kept = copy::keep(history.clone(), store.clone(), secrets, metrics);
         tasks.spawn("history-copy", kept);

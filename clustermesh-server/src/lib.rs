@@ -32,6 +32,8 @@ pub mod metrics;
 pub mod program;
 pub mod replication;
 pub mod response_budget;
+mod retried;
+mod secrets;
 pub mod server;
 pub mod spiffe;
 mod status;

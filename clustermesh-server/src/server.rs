@@ -38,10 +38,11 @@ use crate::inspection::InspectionService;
 use crate::mesh::conditions::Monitor;
 use crate::mesh::gossip::Gossip;
 use crate::mesh::replica_health::ReplicaHealth;
-use crate::mesh::store_copy::StoreCopy;
+use crate::mesh::store_copy::{Secrets, StoreCopy};
 use crate::metrics::{Metrics, ReplicaPortMetrics};
 use crate::replication::{GrpcTransport, ReplicaPort};
 use crate::response_budget::ResponseBudget;
+use crate::secrets;
 use crate::store::{Store, TokioReplica};
 use crate::trust::{Files, Trust};
 use cluster::Base;
@@ -103,6 +104,14 @@ impl Server {
         if settings.is_some() {
             tasks.spawn("ca-files", Arc::clone(&ca_files).keep());
         }
+        // Before the replica, which may need a newer CA to reach its group.
+        let api = config
+            .store_copy
+            .as_ref()
+            .map(secrets::client)
+            .transpose()?;
+        let secret_peers = secrets::start(config, api.as_ref(), &ca_files, &mut tasks).await?;
+        let api = api.map(Secrets::new);
         let gossip = Gossip {
             replicas: ReplicaHealth::new(metrics.history_failing.clone()),
             ..Gossip::default()
@@ -122,9 +131,22 @@ impl Server {
         let store = Store::new(replica, config.auth_token_ttl_seconds, compacts);
         tasks.spawn("space", store.clone().keep_space());
         metrics.register_store(&mut registry, store.clone());
-        let copy = StoreCopy::start(&current, &store, &metrics.controllers, &mut tasks).await;
+        let copy = StoreCopy::start(
+            &current,
+            api.clone(),
+            &store,
+            &metrics.controllers,
+            &mut tasks,
+        )
+        .await;
         let reading_peers = ReadingPeers::default();
-        let reload = reload::start(reloads, &store, &reading_peers, &metrics.controllers);
+        let reload = reload::start(
+            reloads,
+            secret_peers,
+            &store,
+            &reading_peers,
+            &metrics.controllers,
+        );
         tasks.spawn("reload", reload);
 
         let trust = Trust::new(
@@ -159,7 +181,7 @@ impl Server {
         }));
         history::start(
             history.as_ref(),
-            config,
+            (config, api),
             (&store, &metrics),
             &mut routes,
             &mut tasks,

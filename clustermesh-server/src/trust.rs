@@ -117,7 +117,7 @@ impl Trust {
 
     /// Reports each change of [`Self::version`].
     pub(crate) fn changes(&self) -> watch::Receiver<impl Send + Sync + use<>> {
-        self.files.views.subscribe()
+        self.files.changes()
     }
 
     /// The TLS configuration for clients that call their certificate lapsed.

@@ -35,7 +35,7 @@ impl Lifecycle for CertificateFeature {
 
 impl Feature for CertificateFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
-        if let Some(files) = self.node.config.client().tls {
+        if let Some(files) = self.node.config.tls_files() {
             let ending = drain.clone();
             drain.spawn("trust", async move {
                 tokio::select! {

@@ -171,7 +171,7 @@ async fn enrol(args: &ConnectorArgs, is_member: bool) -> anyhow::Result<EnrolRes
     let token = read(&args.token)?.trim().to_owned();
     let asking = Enrolling {
         url: format!("https://{}", args.server),
-        authority: KnownAuthority::File(args.ca.clone()),
+        authority: KnownAuthority::Pem((&args.ca).into()),
         node: args.name.clone(),
         proof: proof(token, is_member),
     };

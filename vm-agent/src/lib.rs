@@ -217,7 +217,7 @@ fn failed(error: &anyhow::Error) -> ExitCode {
 /// The agent, and beside it the renewal of its certificate, which has a connection of its own.
 async fn serve(config: Config) -> anyhow::Result<()> {
     let (trigger, tasks) = drain();
-    if let Some(files) = config.client().tls {
+    if let Some(files) = config.tls_files() {
         let (member, of_resolver) = (config.clone(), config.clone());
         tasks.spawn("certificate", async move {
             enrolment::keep_renewed(&member.node, &files, || servers::find(&member)).await

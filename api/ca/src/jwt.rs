@@ -8,7 +8,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clustermesh_api::records::JwtKey;
 use clustermesh_process::clock::since_epoch;
 use rcgen::KeyPair;
-use ring::digest::{SHA256, digest};
 use ring::rand::SystemRandom;
 use ring::signature::{
     ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, RSA_PKCS1_SHA256, RsaKeyPair,
@@ -17,6 +16,7 @@ use ring::signature::{
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::json;
+use sha2::{Digest as _, Sha256};
 
 use crate::{BACKDATED_PART, CaError, key};
 
@@ -95,7 +95,7 @@ impl JwtSigner {
                 (Secret::Rsa(pair), members)
             }
         };
-        public.kid = encoded(digest(&SHA256, members.as_bytes()));
+        public.kid = encoded(Sha256::digest(members));
         Some(Self { secret, public })
     }
 

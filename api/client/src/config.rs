@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clustermesh_api::Endpoint;
-use clustermesh_process::TlsPaths;
+use clustermesh_process::TlsMaterial;
 use rustls_pki_types::ServerName;
 
 /// Most endpoints of one cluster.
@@ -15,7 +15,7 @@ pub struct ClientConfig {
     /// `https://host:port`, or `http://` for a loopback address; tried in turn.
     pub endpoints: Vec<String>,
     /// CA, certificate and key; needed for `https`.
-    pub tls: Option<TlsPaths>,
+    pub tls: Option<TlsMaterial>,
     /// Name that the server's certificate must have, when it is not the endpoint's host.
     pub server_name: Option<String>,
 }

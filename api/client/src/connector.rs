@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use clustermesh_process::{ClientTls, TlsError, TlsPaths, dial};
+use clustermesh_process::{ClientTls, TlsError, TlsMaterial, dial};
 use clustermesh_rpc::v1::ConnectionFailure;
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -110,7 +110,7 @@ impl Connector {
     pub(crate) fn loading(
         config: &ClientConfig,
         route: Option<Arc<dyn Route>>,
-        load: fn(TlsPaths) -> Result<ClientTls, TlsError>,
+        load: fn(TlsMaterial) -> Result<ClientTls, TlsError>,
     ) -> Result<Self, ClientError> {
         let endpoints = config.check()?;
         let needs_tls = endpoints.iter().any(|endpoint| endpoint.tls_name.is_some());

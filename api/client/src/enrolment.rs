@@ -329,7 +329,7 @@ impl Servers {
         for url in &self.enrolment_urls {
             let asking = Enrolling {
                 url: url.clone(),
-                authority: KnownAuthority::File(files.ca.clone()),
+                authority: KnownAuthority::Pem((&files.ca).into()),
                 node: node.to_owned(),
                 proof: Proof::KnownKey(true),
             };

@@ -14,6 +14,7 @@ mod join_token;
 mod kv;
 mod lease;
 pub mod local;
+pub mod locator;
 mod machines;
 mod maintenance;
 mod members;
@@ -38,7 +39,7 @@ use std::sync::Arc;
 use clustermesh_process::ClientTls;
 use tonic::transport::Channel;
 
-pub use clustermesh_process::TlsPaths;
+pub use clustermesh_process::{TlsMaterial, TlsPaths};
 pub use config::{ClientConfig, ConfigError};
 pub use error::{ClientError, ConnectError, NO_LEADER};
 pub use join_token::{JoinToken, JoinTokenError};

@@ -387,7 +387,7 @@ async fn certificates_are_checked_on_both_sides() {
     let server = serve_tls(MovingStore::new(1), tls).await;
     let config = ClientConfig {
         endpoints: vec![server.url("https")],
-        tls: Some(issue(dir, &issuer, "client")),
+        tls: Some(issue(dir, &issuer, "client").into()),
         server_name: Some("server.example".to_owned()),
     };
     let client = Client::connect(&config).await.unwrap();
@@ -408,10 +408,13 @@ async fn certificates_are_checked_on_both_sides() {
     let other = tempfile::tempdir().unwrap();
     let stranger = issue(other.path(), &authority(other.path()), "client");
     let foreign = ClientConfig {
-        tls: Some(TlsPaths {
-            ca: dir.join("ca.crt"),
-            ..stranger
-        }),
+        tls: Some(
+            TlsPaths {
+                ca: dir.join("ca.crt"),
+                ..stranger
+            }
+            .into(),
+        ),
         ..config
     };
     // TLS 1.3 tells the client of a refusal only after its side of the handshake.

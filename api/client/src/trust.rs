@@ -13,7 +13,7 @@ use clustermesh_ca::{Bundle, CaError, Certificate};
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::files::{PRIVATE, sync_directory_of};
 use clustermesh_process::tls::{Expiry, check_loadable};
-use clustermesh_process::{LastFault, TlsPaths};
+use clustermesh_process::{LastFault, Pem, TlsMaterial};
 use clustermesh_rpc::v1::trust_client::TrustClient;
 use clustermesh_rpc::v1::{
     CaStatus, ChangeKeyRequest, DescribeCaRequest, RefreshRequest, RefreshResponse,
@@ -38,8 +38,8 @@ pub enum FollowError {
     #[error(transparent)]
     Call(#[from] ClientError),
     /// A file cannot be read or replaced.
-    #[error("{}: {}", .0.display(), .1)]
-    File(PathBuf, io::Error),
+    #[error("{0}: {1}")]
+    File(Pem, io::Error),
     /// A file or the answer is damaged.
     #[error(transparent)]
     Malformed(#[from] CaError),
@@ -48,24 +48,26 @@ pub enum FollowError {
     Refused(String),
 }
 
-/// Reads a PEM file.
+/// Reads PEM text.
 ///
 /// # Errors
 /// [`FollowError::File`].
-pub fn read(path: &Path) -> Result<String, FollowError> {
-    fs::read_to_string(path).map_err(|error| FollowError::File(path.to_owned(), error))
+pub fn read(pem: impl Into<Pem>) -> Result<String, FollowError> {
+    let pem = pem.into();
+    let text = pem.read().and_then(|bytes| io::read_to_string(&bytes[..]));
+    text.map_err(|error| FollowError::File(pem, error))
 }
 
 /// If the certificate of `files`, or a CA above it, is near its end: whether it has expired, and a text that says when.
 #[must_use]
-pub fn near_expiry(files: &TlsPaths) -> Option<(bool, String)> {
-    let now = SystemTime::now();
+pub fn near_expiry(files: impl Into<TlsMaterial>) -> Option<(bool, String)> {
+    let (files, now) = (&files.into(), SystemTime::now());
     let expiry = Expiry::of(files, now)
         .ok()
         .filter(|expiry| expiry.is_near)?;
     let which = match &expiry.authority {
         Some(subject) => format!("the CA {subject:?}"),
-        None => format!("the certificate {}", files.cert.display()),
+        None => format!("the certificate {}", files.cert),
     };
     Some(if expiry.unix_seconds < unix_seconds(now) {
         (true, format!("{which} expired on {}", expiry.date))
@@ -101,21 +103,34 @@ fn stage(path: &Path) -> io::Result<(fs::File, PathBuf)> {
 ///
 /// # Errors
 /// [`FollowError::File`].
-pub fn check_replaceable(path: &Path) -> Result<(), FollowError> {
-    let probed = stage(path).and_then(|(_, staged)| fs::remove_file(staged));
-    probed.map_err(|error| FollowError::File(path.to_owned(), error))
+pub fn check_replaceable(pem: impl Into<Pem>) -> Result<(), FollowError> {
+    let pem = pem.into();
+    let probe = |path| stage(path).and_then(|(_, staged)| fs::remove_file(staged));
+    let probed = pem.file().map_or(Ok(()), probe);
+    probed.map_err(|error| FollowError::File(pem.clone(), error))
 }
 
-/// Replaces the text `before` in a file durably, if `check` accepts a copy with the new text.
+/// Replaces the text `before`, in a file durably, if `check` accepts a copy with the new text.
 ///
 /// # Errors
 /// The file cannot be written, `check` refuses, or somebody else has changed the file meanwhile.
 pub fn replace(
-    path: &Path,
+    pem: impl Into<Pem>,
     [before, after]: [&str; 2],
-    check: impl FnOnce(PathBuf) -> io::Result<()>,
+    check: impl FnOnce(Pem) -> io::Result<()>,
 ) -> Result<(), FollowError> {
+    let pem = pem.into();
+    let check = |copy| {
+        check(copy)?;
+        let now = pem.read()?;
+        let is_ours = now == before.as_bytes() || now == after.as_bytes();
+        is_ours.ok_or_else(|| io::Error::other("it has changed meanwhile"))
+    };
     let write = || {
+        let Some(path) = pem.file() else {
+            check(Pem::of_text(&pem.to_string(), after))?;
+            return pem.write(after);
+        };
         if before.contains("PRIVATE KEY") && before.contains("CERTIFICATE") {
             return Err(io::Error::other(
                 "it has a certificate and a key; give each its own file",
@@ -124,26 +139,26 @@ pub fn replace(
         let (mut file, staged) = stage(path)?;
         let renamed = file.write_all(after.as_bytes()).and_then(|()| {
             file.sync_all()?;
-            check(staged.clone())?;
-            let now = fs::read_to_string(path)?;
-            if now != before && now != after {
-                return Err(io::Error::other("it has changed meanwhile"));
-            }
+            check(Pem::from(&staged))?;
             fs::rename(&staged, path)
         });
         renamed.inspect_err(|_| _ = fs::remove_file(&staged))?;
         sync_directory_of(path)
     };
-    write().map_err(|error| FollowError::File(path.to_owned(), error))
+    write().map_err(|error| FollowError::File(pem.clone(), error))
 }
 
 /// Replaces the certificate of `files`, if it fits the key.
 ///
 /// # Errors
 /// As [`replace`].
-pub fn replace_certificate(files: &TlsPaths, texts: [&str; 2]) -> Result<(), FollowError> {
+pub fn replace_certificate(
+    files: impl Into<TlsMaterial>,
+    texts: [&str; 2],
+) -> Result<(), FollowError> {
+    let files = files.into();
     replace(&files.cert, texts, |cert| {
-        check_loadable(&TlsPaths {
+        check_loadable(TlsMaterial {
             cert,
             ..files.clone()
         })
@@ -156,7 +171,7 @@ pub type Accept = Box<dyn Fn(&Bundle, &str) -> Result<(), String> + Send + Sync>
 
 /// Follows for one holder.
 pub struct Follower {
-    files: TlsPaths,
+    files: TlsMaterial,
     accept: Accept,
     /// The bundle that the server has offered last.
     offered: Bundle,
@@ -171,9 +186,9 @@ pub struct Follower {
 impl Follower {
     /// Calls nobody yet.
     #[must_use]
-    pub fn new(files: TlsPaths) -> Self {
+    pub fn new(files: impl Into<TlsMaterial>) -> Self {
         Self {
-            files,
+            files: files.into(),
             accept: Box::new(|_, _| Ok(())),
             offered: Bundle::default(),
             settled: Default::default(),
@@ -293,20 +308,20 @@ impl Follower {
             // The bundle comes first, so a certificate of the new CA proves that its holder trusts that CA.
             if next != held {
                 replace(&files.ca, [&ca, &next.pem()], |ca| {
-                    check_loadable(&TlsPaths {
+                    check_loadable(TlsMaterial {
                         ca,
                         ..files.clone()
                     })
                     .map_err(io::Error::other)
                 })?;
-                info!(path = %files.ca.display(), "trust bundle updated");
+                info!(path = %files.ca, "trust bundle updated");
                 has_changed = true;
             }
             self.offered = offered;
         }
         if after != before {
             replace_certificate(files, [&chain, next_chain])?;
-            info!(path = %files.cert.display(), "certificate replaced by the server's");
+            info!(path = %files.cert, "certificate replaced by the server's");
             has_changed = true;
         }
         let pause = ((after.not_after - after.not_before) / 20).min(ASK_AGAIN_SECONDS_MAX);
@@ -444,7 +459,7 @@ mod tests {
             fs::write(folder.path().join(name), text).unwrap();
             folder.path().join(name)
         };
-        let files = TlsPaths {
+        let files = crate::TlsPaths {
             ca: file("ca", &old.certificate),
             cert: file("cert", &own.certificate),
             key: file("key", &own.key),

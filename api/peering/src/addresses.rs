@@ -85,6 +85,20 @@ impl PeerAddresses {
         self.advertised.iter().chain(&self.seeds).cloned().collect()
     }
 
+    /// The port of the peer's servers.
+    #[must_use]
+    pub fn port(&self) -> Option<u16> {
+        self.endpoints()
+            .iter()
+            .find_map(|url| Some(Endpoint::parse(url)?.port))
+    }
+
+    /// Those of `urls` that may be dialled, if somebody names them for this peer.
+    #[must_use]
+    pub fn usable(&self, urls: &[String]) -> Vec<String> {
+        usable(self.endpoints().first().map_or("", String::as_str), urls)
+    }
+
     /// The remembered nodes.
     pub fn nodes(&self) -> impl Iterator<Item = IpAddr> {
         self.nodes.iter().copied()
@@ -176,8 +190,7 @@ impl PeerAddresses {
 }
 
 /// Returns those of a peer's `urls` that may be dialled, if the peer is known by the URL `known`.
-#[must_use]
-pub fn usable(known: &str, urls: &[String]) -> Vec<String> {
+fn usable(known: &str, urls: &[String]) -> Vec<String> {
     let Some(known) = split(known) else {
         return Vec::new();
     };

@@ -49,7 +49,7 @@ pub use rlimit::raise_file_limit;
 pub use startup::{ReadyToken, Startup};
 pub use tasks::{TaskFailed, TaskGroup, Tasks};
 pub use tls::strangers::KnownAuthority;
-pub use tls::{ClientTls, ServerTls, TlsConnection, TlsError, TlsPaths};
+pub use tls::{ClientTls, Pem, PemSet, ServerTls, TlsConnection, TlsError, TlsMaterial, TlsPaths};
 
 /// Exit code of a process whose configuration is bad (`EX_USAGE` of sysexits.h).
 pub const EXIT_BAD_CONFIGURATION: u8 = 64;

@@ -1,4 +1,4 @@
-//! TLS material from PEM files, read again when the files change, without a restart.
+//! TLS from [`Pem`] texts, which are read again when they change, without a restart.
 
 mod connection;
 mod delegated;
@@ -7,6 +7,7 @@ mod lapsed;
 mod member;
 mod names;
 mod pair;
+mod pem;
 mod read_ahead;
 mod refusals;
 mod revoked;
@@ -15,7 +16,6 @@ mod validity;
 
 use std::fmt::{self, Display};
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -24,7 +24,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, InconsistentKeys, RootCertStore, ServerConfig};
-use rustls_pki_types::pem::{self, PemObject};
+use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tracing::{error, info, warn};
 
@@ -37,6 +37,7 @@ use member::ServerVerifier;
 pub use member::{is_server_of, member_name, members_named};
 pub use names::public_name;
 pub use pair::{PairError, certified_key};
+pub use pem::{Pem, PemSet, TlsMaterial, TlsPaths};
 use refusals::Refusals;
 use revoked::Revoked;
 use validity::Validity;
@@ -46,17 +47,6 @@ pub use validity::{CertificateEnds, CertificateMetrics, Expiry, check_valid_now,
 pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two warnings about a certificate that ends soon.
 const END_TOLD_EVERY: Duration = Duration::from_secs(24 * 3_600);
-
-/// The three PEM files of one party.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsPaths {
-    /// Certificates that the other side's chain must end in. Lists of revoked certificates may stand beside them.
-    pub ca: PathBuf,
-    /// Own certificate chain, leaf first.
-    pub cert: PathBuf,
-    /// Own private key.
-    pub key: PathBuf,
-}
 
 /// Why TLS material cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -151,7 +141,7 @@ impl ServerTls {
     ///
     /// # Errors
     /// When a file is missing, is not PEM, or certificate and key do not match.
-    pub fn load(paths: TlsPaths) -> Result<Self, TlsError> {
+    pub fn load(paths: impl Into<TlsMaterial>) -> Result<Self, TlsError> {
         Self::load_with(paths, |_| Ok(()))
     }
 
@@ -159,8 +149,8 @@ impl ServerTls {
     ///
     /// # Errors
     /// As [`ServerTls::load`]; `fits` does not check this first load.
-    pub fn load_with(paths: TlsPaths, fits: impl Fits) -> Result<Self, TlsError> {
-        let loaded = Reloading::load(paths, server_config, Box::new(fits))?;
+    pub fn load_with(paths: impl Into<TlsMaterial>, fits: impl Fits) -> Result<Self, TlsError> {
+        let loaded = Reloading::load(paths.into(), server_config, Box::new(fits))?;
         Ok(Self(Arc::new(loaded)))
     }
 
@@ -187,7 +177,7 @@ impl ServerTls {
         }
         Err(TlsError::NotFit(format!(
             "certificate {} is not one for a server {name}; issue it anew",
-            paths.cert.display()
+            paths.cert
         )))
     }
 
@@ -202,7 +192,7 @@ impl ClientTls {
     ///
     /// # Errors
     /// When a file is missing, is not PEM, or certificate and key do not match.
-    pub fn load(paths: TlsPaths) -> Result<Self, TlsError> {
+    pub fn load(paths: impl Into<TlsMaterial>) -> Result<Self, TlsError> {
         Self::load_with(paths, |_| Ok(()))
     }
 
@@ -210,8 +200,8 @@ impl ClientTls {
     ///
     /// # Errors
     /// As [`ClientTls::load`]; `fits` does not check this first load.
-    pub fn load_with(paths: TlsPaths, fits: impl Fits) -> Result<Self, TlsError> {
-        let loaded = Reloading::load(paths, client_config, Box::new(fits))?;
+    pub fn load_with(paths: impl Into<TlsMaterial>, fits: impl Fits) -> Result<Self, TlsError> {
+        let loaded = Reloading::load(paths.into(), client_config, Box::new(fits))?;
         Ok(Self(Arc::new(loaded)))
     }
 
@@ -228,15 +218,15 @@ impl ClientTls {
 }
 
 /// A further check of one party's files, for example of its role. An error names the file and says why.
-pub trait Fits: Fn(&TlsPaths) -> Result<(), String> + Send + Sync + 'static {}
+pub trait Fits: Fn(&TlsMaterial) -> Result<(), String> + Send + Sync + 'static {}
 
-impl<F: Fn(&TlsPaths) -> Result<(), String> + Send + Sync + 'static> Fits for F {}
+impl<F: Fn(&TlsMaterial) -> Result<(), String> + Send + Sync + 'static> Fits for F {}
 
-type Build<T> = fn(&TlsPaths) -> Result<T, TlsError>;
-type Stamp = [Option<(SystemTime, u64)>; 3];
+type Build<T> = fn(&TlsMaterial) -> Result<T, TlsError>;
+type Stamp = [pem::Stamp; 3];
 
 struct Reloading<T> {
-    paths: TlsPaths,
+    paths: TlsMaterial,
     build: Build<T>,
     fits: Box<dyn Fits>,
     state: Mutex<Loaded<T>>,
@@ -267,8 +257,8 @@ struct Loaded<T> {
 }
 
 /// The users of the same files share one step. An idle user does not read them again, so another must end its fault.
-fn reload_step(paths: &TlsPaths) -> Arc<Step> {
-    static STEPS: Mutex<Vec<(TlsPaths, Weak<Step>)>> = Mutex::new(Vec::new());
+fn reload_step(paths: &TlsMaterial) -> Arc<Step> {
+    static STEPS: Mutex<Vec<(TlsMaterial, Weak<Step>)>> = Mutex::new(Vec::new());
     let mut steps = STEPS.lock().unwrap_or_else(PoisonError::into_inner);
     steps.retain(|(_, step)| step.strong_count() > 0);
     let known = steps.iter().find(|(known, _)| known == paths);
@@ -284,7 +274,7 @@ fn reload_step(paths: &TlsPaths) -> Arc<Step> {
 }
 
 impl<T> Reloading<T> {
-    fn load(paths: TlsPaths, build: Build<T>, fits: Box<dyn Fits>) -> Result<Self, TlsError> {
+    fn load(paths: TlsMaterial, build: Build<T>, fits: Box<dyn Fits>) -> Result<Self, TlsError> {
         // Take the stamp first, so that a change during the read is noticed later.
         let stamp = stamp(&paths);
         let config = Arc::new(build(&paths)?);
@@ -330,7 +320,7 @@ impl<T> Reloading<T> {
                 // again later.
                 match self.build_anew(&state.chain) {
                     Ok((config, chain, revoked)) => {
-                        info!(cert = %self.paths.cert.display(), "TLS material read again");
+                        info!(cert = %self.paths.cert, "TLS material read again");
                         state.config = Arc::new(config);
                         state.chain = chain;
                         state.revoked = Arc::new(revoked);
@@ -365,7 +355,7 @@ impl<T> Reloading<T> {
         let validity = Validity::of(&self.paths.cert).ok();
         let left = validity.and_then(|validity| validity.days_left(SystemTime::now()));
         if let Some(days) = left {
-            let cert = self.paths.cert.display();
+            let cert = &self.paths.cert;
             warn!(%cert, days, "this certificate expires soon: issue it anew; a changed file is read without a restart");
         }
     }
@@ -385,8 +375,8 @@ impl<T> Reloading<T> {
         let roots = roots(&self.paths.ca)?;
         if !is_issued_by(&roots, &chain) && is_issued_by(&roots, used) {
             return Err(TlsError::ForeignAuthority {
-                cert: self.paths.cert.display().to_string(),
-                ca: self.paths.ca.display().to_string(),
+                cert: self.paths.cert.to_string(),
+                ca: self.paths.ca.to_string(),
             });
         }
         Ok((config, chain, Revoked::read(&self.paths.ca)?))
@@ -397,7 +387,8 @@ impl<T> Reloading<T> {
 ///
 /// # Errors
 /// A file is missing or damaged, or certificate and key do not match.
-pub fn check_loadable(paths: &TlsPaths) -> Result<(), TlsError> {
+pub fn check_loadable(paths: impl Into<TlsMaterial>) -> Result<(), TlsError> {
+    let paths = &paths.into();
     server_config(paths).map(drop)
 }
 
@@ -419,32 +410,29 @@ fn is_issued_by(roots: &RootCertStore, chain: &[CertificateDer<'static>]) -> boo
     })
 }
 
-fn stamp(paths: &TlsPaths) -> Stamp {
-    [&paths.ca, &paths.cert, &paths.key].map(|path| {
-        let data = std::fs::metadata(path).ok()?;
-        Some((data.modified().ok()?, data.len()))
-    })
+fn stamp(paths: &TlsMaterial) -> Stamp {
+    [&paths.ca, &paths.cert, &paths.key].map(Pem::stamp)
 }
 
-fn client_verifier(paths: &TlsPaths) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+fn client_verifier(paths: &TlsMaterial) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     WebPkiClientVerifier::builder_with_provider(
         Arc::new(roots(&paths.ca)?),
         crypto_provider().clone(),
     )
     .build()
     .map_err(|error| TlsError::Verifier {
-        ca: paths.ca.display().to_string(),
+        ca: paths.ca.to_string(),
         reason: error.to_string(),
     })
 }
 
-fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
+fn server_config(paths: &TlsMaterial) -> Result<ServerConfig, TlsError> {
     let verifier = revoked::of_clients(client_verifier(paths)?, Revoked::read(&paths.ca)?);
     server_config_with(paths, verifier)
 }
 
 fn server_config_with(
-    paths: &TlsPaths,
+    paths: &TlsMaterial,
     verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<ServerConfig, TlsError> {
     let provider = crypto_provider().clone();
@@ -458,7 +446,7 @@ fn server_config_with(
     Ok(config)
 }
 
-fn client_config(paths: &TlsPaths) -> Result<ClientConfig, TlsError> {
+fn client_config(paths: &TlsMaterial) -> Result<ClientConfig, TlsError> {
     let provider = crypto_provider().clone();
     let verifier = ServerVerifier::new(roots(&paths.ca)?);
     let verifier = revoked::of_servers(verifier, Revoked::read(&paths.ca)?);
@@ -473,11 +461,8 @@ fn client_config(paths: &TlsPaths) -> Result<ClientConfig, TlsError> {
     Ok(config)
 }
 
-fn material(paths: &TlsPaths, source: rustls::Error) -> TlsError {
-    let (cert, key) = (
-        paths.cert.display().to_string(),
-        paths.key.display().to_string(),
-    );
+fn material(paths: &TlsMaterial, source: rustls::Error) -> TlsError {
+    let (cert, key) = (paths.cert.to_string(), paths.key.to_string());
     match source {
         rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
             TlsError::KeyMismatch { cert, key }
@@ -486,15 +471,15 @@ fn material(paths: &TlsPaths, source: rustls::Error) -> TlsError {
     }
 }
 
-fn file(what: &'static str, path: &Path, reason: impl ToString) -> TlsError {
+fn file(what: &'static str, path: &Pem, reason: impl ToString) -> TlsError {
     TlsError::File {
         what,
-        path: path.display().to_string(),
+        path: path.to_string(),
         reason: reason.to_string(),
     }
 }
 
-fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
+fn roots(path: &Pem) -> Result<RootCertStore, TlsError> {
     let mut store = RootCertStore::empty();
     for certificate in certificates("CA file", path)? {
         store
@@ -504,31 +489,28 @@ fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
     Ok(store)
 }
 
-fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn chain(path: &Pem) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     certificates("certificate file", path)
 }
 
-fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let list: Vec<_> = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .map_err(|error| pem(what, path, error))?;
+/// All blocks of one kind.
+fn blocks<T: PemObject>(what: &'static str, pem: &Pem) -> Result<Vec<T>, TlsError> {
+    let text = pem.read().map_err(|error| file(what, pem, error))?;
+    let all: Result<_, _> = T::pem_slice_iter(&text).collect();
+    all.map_err(|error| file(what, pem, error))
+}
+
+fn certificates(what: &'static str, path: &Pem) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let list = blocks(what, path)?;
     if list.is_empty() {
         return Err(file(what, path, "no certificate in it"));
     }
     Ok(list)
 }
 
-fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(path).map_err(|error| pem("key file", path, error))
-}
-
-/// Replaces some of the library's messages by our own.
-fn pem(what: &'static str, path: &Path, error: pem::Error) -> TlsError {
-    match error {
-        pem::Error::Io(error) => file(what, path, error),
-        pem::Error::NoItemsFound => file(what, path, "there is no such PEM block in it"),
-        error => file(what, path, error),
-    }
+fn key(pem: &Pem) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let first = blocks("key file", pem)?.into_iter().next();
+    first.ok_or_else(|| file("key file", pem, "there is no such PEM block in it"))
 }
 
 #[cfg(test)]

@@ -3,14 +3,13 @@
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use clustermesh_api::Endpoint;
 use clustermesh_client::{Route, Transport};
 use clustermesh_process::clock::unix_seconds;
-use clustermesh_process::{ClientTls, TlsPaths};
+use clustermesh_process::{ClientTls, Pem, TlsMaterial};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::{
@@ -42,7 +41,7 @@ const ANSWER_BYTES_MAX: usize = 64 * 1024;
 pub struct Target {
     /// `https://HOST:PORT`, or `http://` for a server on this machine.
     pub url: String,
-    pub tls: Option<TlsPaths>,
+    pub tls: Option<TlsMaterial>,
     /// Name in the certificate, when it is not the host.
     pub server_name: Option<String>,
     /// Page that the large request asks for.
@@ -293,7 +292,7 @@ async fn shake(
 }
 
 /// As every client of ours connects, with a witness of what the server shows.
-fn tls(paths: &TlsPaths) -> Result<(ClientConfig, Arc<Witness>), String> {
+fn tls(paths: &TlsMaterial) -> Result<(ClientConfig, Arc<Witness>), String> {
     let loaded = ClientTls::load(paths.clone()).map_err(|error| error.to_string())?;
     let mut config = ClientConfig::clone(&loaded.config());
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -306,9 +305,9 @@ fn tls(paths: &TlsPaths) -> Result<(ClientConfig, Arc<Witness>), String> {
     Ok((config, witness))
 }
 
-fn judge(ca: &Path) -> Result<Arc<WebPkiServerVerifier>, String> {
-    let found: Result<Vec<CertificateDer<'static>>, _> =
-        CertificateDer::pem_file_iter(ca).and_then(Iterator::collect);
+fn judge(ca: &Pem) -> Result<Arc<WebPkiServerVerifier>, String> {
+    let text = ca.read().map_err(|error| error.to_string())?;
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let mut roots = RootCertStore::empty();
     for certificate in found.map_err(|error| error.to_string())? {
         roots.add(certificate).map_err(|error| error.to_string())?;

@@ -1,10 +1,12 @@
 //! The part of a server's configuration that says how it reaches its peers.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::Endpoint;
-use clustermesh_process::TlsPaths;
+use clustermesh_api::peer_secret;
+use clustermesh_process::{Pem, TlsMaterial};
 use serde::Deserialize;
 
 use super::probe::Target;
@@ -20,6 +22,12 @@ pub struct ServerConfig {
     tls: Files,
     #[serde(default)]
     pub peers: Vec<Peer>,
+    secrets: Option<Secrets>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Secrets {
+    peers_cache: PathBuf,
 }
 
 #[derive(Debug, Deserialize)]
@@ -39,10 +47,11 @@ struct Files {
 #[derive(Debug, Deserialize)]
 pub struct Peer {
     pub name: String,
+    #[serde(default)]
     pub endpoints: Vec<String>,
-    ca: Option<PathBuf>,
-    cert: Option<PathBuf>,
-    key: Option<PathBuf>,
+    ca: Option<Pem>,
+    cert: Option<Pem>,
+    key: Option<Pem>,
     pub server_name: Option<String>,
 }
 
@@ -73,9 +82,28 @@ impl ServerConfig {
             .peers
             .iter_mut()
             .flat_map(|peer| [&mut peer.ca, &mut peer.cert, &mut peer.key])
-            .flatten();
+            .filter_map(|pem| pem.as_mut()?.file_mut());
         for file in own.into_iter().chain(peers) {
             *file = folder.join(&*file);
+        }
+        if let Some(Secrets { peers_cache }) = &config.secrets {
+            let text =
+                std::fs::read(peers_cache).with_context(|| peers_cache.display().to_string())?;
+            for (name, peer) in
+                serde_json::from_slice::<BTreeMap<String, peer_secret::Peer>>(&text)?
+            {
+                let TlsMaterial { ca, cert, key } =
+                    TlsMaterial::of_texts(&peer.ca, &peer.certificate, &peer.key);
+                config.peers.retain(|added| added.name != name);
+                config.peers.push(Peer {
+                    server_name: peer.expected_name(&name),
+                    name,
+                    endpoints: peer.endpoints,
+                    ca: Some(ca),
+                    cert: Some(cert),
+                    key: Some(key),
+                });
+            }
         }
         Ok(config)
     }
@@ -88,11 +116,12 @@ impl ServerConfig {
     }
 
     /// The files that the server uses towards `peer`.
-    pub fn files(&self, peer: &Peer) -> TlsPaths {
-        TlsPaths {
-            ca: peer.ca.as_ref().unwrap_or(&self.tls.ca).clone(),
-            cert: peer.cert.as_ref().unwrap_or(&self.tls.cert).clone(),
-            key: peer.key.as_ref().unwrap_or(&self.tls.key).clone(),
+    pub fn files(&self, peer: &Peer) -> TlsMaterial {
+        let or = |own: &Option<Pem>, default: &Path| own.clone().unwrap_or_else(|| default.into());
+        TlsMaterial {
+            ca: or(&peer.ca, &self.tls.ca),
+            cert: or(&peer.cert, &self.tls.cert),
+            key: or(&peer.key, &self.tls.key),
         }
     }
 
@@ -144,9 +173,9 @@ mod tests {
         assert_eq!(urls, ["https://w1.example:2379", "https://w2.example:2379"]);
         assert_eq!(targets[0].host_and_port(), Some(("w1.example", 2_379)));
         let files = targets[0].tls.clone().unwrap();
-        assert_eq!(files.ca, Path::new("/etc/clustermesh/west-ca.crt"));
-        assert_eq!(files.cert, Path::new("/pki/s1.crt"));
-        assert_eq!(files.key, Path::new("/etc/clustermesh/s1.key"));
+        assert_eq!(files.ca.place(), Path::new("/etc/clustermesh/west-ca.crt"));
+        assert_eq!(files.cert.place(), Path::new("/pki/s1.crt"));
+        assert_eq!(files.key.place(), Path::new("/etc/clustermesh/s1.key"));
         assert!(ServerConfig::parse("peers = 1", Path::new("")).is_err());
     }
 }

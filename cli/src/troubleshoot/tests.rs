@@ -76,7 +76,7 @@ async fn answer(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStrea
 fn target(address: SocketAddr, tls: TlsPaths) -> Target {
     Target {
         url: format!("https://{address}"),
-        tls: Some(tls),
+        tls: Some(tls.into()),
         server_name: None,
         large_page: "/version",
         route: None,

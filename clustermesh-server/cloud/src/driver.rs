@@ -1,6 +1,7 @@
 //! The interface of all drivers, and the part of the cloud that they may touch.
 
 use ipnetwork::IpNetwork;
+use sha2::{Digest as _, Sha256};
 
 use crate::error::invalid;
 use crate::prefix::{is_ipv4_cidr, is_within};
@@ -69,5 +70,5 @@ pub(crate) fn mac(text: &str) -> Option<[u8; 6]> {
 
 /// In hexadecimal.
 pub(crate) fn sha256(text: &str) -> String {
-    hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
+    hex::encode(Sha256::digest(text))
 }

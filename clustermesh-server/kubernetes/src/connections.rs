@@ -4,21 +4,23 @@
 mod shared_ca;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use clustermesh_client::{ClientConfig, TlsPaths};
-use clustermesh_kubernetes_admin::certificates::{Pair, check_pair, connection_key, origin};
-use clustermesh_kubernetes_admin::cluster::{self, CONFIG, Said as _, facts, reason, write_peer};
+use clustermesh_api::peer_secret::Peer;
+use clustermesh_client::{ClientConfig, TlsMaterial};
+use clustermesh_kubernetes_admin::certificates::{Pair, check_pair, connection_key};
+use clustermesh_kubernetes_admin::cluster::{
+    self, CONFIG, Said as _, facts, origin, reason, write_peer,
+};
 use clustermesh_kubernetes_admin::connections::{
     API_VERSION, ClusterConnection, Declared, Fault, KIND, Plan, plan, read, refuse_unknown_via,
     values,
 };
-use clustermesh_kubernetes_admin::replace::replace;
 use clustermesh_kubernetes_core::multicluster::api::MANAGER;
 use clustermesh_kubernetes_core::note::Note;
-use clustermesh_kubernetes_core::peers::{Facts, Peer};
+use clustermesh_kubernetes_core::peers::Facts;
+use clustermesh_kubernetes_secrets::reconciler::{Reconciler, of_objects};
 use clustermesh_process::ClientTls;
 use clustermesh_rpc::v1::PeerStatus;
 use clustermesh_rpc::v1::peer_status::State;
@@ -32,7 +34,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::info;
 
-use crate::reconciler::{Reconciler, of_objects};
 use crate::writer::Store;
 use shared_ca::Credentials;
 
@@ -60,8 +61,6 @@ pub struct Keeper {
     pub namespace: String,
     /// The cluster's CA.
     pub ca: watch::Receiver<Pair>,
-    /// Folder for certificates while they are checked.
-    pub folder: PathBuf,
     /// Become events while peers of the Helm values are refused.
     pub notes: watch::Sender<BTreeSet<Note>>,
 }
@@ -144,7 +143,7 @@ impl Keeper {
         }));
         for one in &mut declared {
             if let Ok(readable) = &one.peer
-                && let Err(fault) = check(&self.folder, readable)?
+                && let Err(fault) = check(readable)
             {
                 one.peer = Err(fault);
             }
@@ -178,13 +177,7 @@ impl Keeper {
         let secrets = Api::<Secret>::namespaced(self.client.clone(), &self.namespace);
         let read = secrets.get(name).await.said().and_then(|secret| {
             let data = secret.data.unwrap_or_default();
-            Credentials::read(
-                &data,
-                &self.cluster,
-                &self.ca.borrow().certificate,
-                known,
-                &self.folder,
-            )
+            Credentials::read(&data, &self.cluster, &self.ca.borrow().certificate, known)
         });
         read.map_err(|error| Fault::Invalid(format!("Secret {name} of sharedCA: {error:#}")))
     }
@@ -307,29 +300,19 @@ fn renew(plan: &mut Plan, known: &BTreeMap<String, Peer>, credentials: &Credenti
 }
 
 /// Checks the settings of a peer as a server does when it starts.
-fn check(folder: &Path, peer: &Peer) -> Result<Result<(), Fault>> {
-    let file = |suffix: &str| folder.join(format!("declared.{suffix}"));
-    let tls = TlsPaths {
-        ca: file("ca"),
-        cert: file("crt"),
-        key: file("key"),
-    };
-    replace(&tls.ca, peer.ca.as_bytes(), 0o600)?;
-    replace(&tls.cert, peer.certificate.as_bytes(), 0o600)?;
-    replace(&tls.key, peer.key.as_bytes(), 0o600)?;
-    let loaded = ClientTls::load(tls.clone()).map(drop);
+fn check(peer: &Peer) -> Result<(), Fault> {
+    let tls = TlsMaterial::of_texts(&peer.ca, &peer.certificate, &peer.key);
     if peer.endpoints.is_empty() {
-        return Ok(loaded.map_err(|error| Fault::Invalid(error.to_string())));
+        let loaded = ClientTls::load(tls).map(drop);
+        return loaded.map_err(|error| Fault::Invalid(error.to_string()));
     }
     let config = ClientConfig {
         endpoints: peer.endpoints.clone(),
         tls: Some(tls),
         server_name: None,
     };
-    let checked = clustermesh_client::Client::new(&config);
-    Ok(checked
-        .map(drop)
-        .map_err(|error| Fault::Invalid(error.to_string())))
+    let checked = clustermesh_client::Client::new(&config).map(drop);
+    checked.map_err(|error| Fault::Invalid(error.to_string()))
 }
 
 /// Returns the conditions of an object. `peers` is `None` while the server does not answer.
@@ -446,14 +429,7 @@ mod tests {
         let known = [("refused", true), ("removed", true), ("connected", false)];
         let known =
             BTreeMap::from(known.map(|(name, is_shared)| (name.to_owned(), peer(is_shared))));
-        let folder = tempfile::tempdir().unwrap();
-        let read = Credentials::read(
-            &secret.into(),
-            "east",
-            &own.certificate,
-            &known,
-            folder.path(),
-        );
+        let read = Credentials::read(&secret.into(), "east", &own.certificate, &known);
         let mut plan = Plan {
             remove: ["removed".to_owned()].into(),
             ..Plan::default()
@@ -464,7 +440,6 @@ mod tests {
 
     #[tokio::test]
     async fn settings_with_which_no_server_starts_are_refused() {
-        let dir = tempfile::tempdir().unwrap();
         let [west, east, north] = ["west", "east", "north"].map(|name| create_ca(name).unwrap());
         let key = connection_key(&east, |_| true).unwrap().unwrap();
         let issued = issue_for_peer(&west, Some(&key), "east").unwrap();
@@ -475,11 +450,11 @@ mod tests {
             key,
             ..Peer::default()
         };
-        assert_eq!(check(dir.path(), &good).unwrap(), Ok(()));
+        assert_eq!(check(&good), Ok(()));
         let refused = |change: fn(&mut Peer)| {
             let mut peer = good.clone();
             change(&mut peer);
-            check(dir.path(), &peer).unwrap().unwrap_err().to_string()
+            check(&peer).unwrap_err().to_string()
         };
         let error = refused(|peer| peer.endpoints = vec!["192.0.2.2".to_owned()]);
         assert!(error.contains("https://HOST:PORT"), "{error}");

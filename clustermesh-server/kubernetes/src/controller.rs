@@ -238,7 +238,6 @@ async fn lead(
         cluster: args.cluster.clone(),
         namespace: args.namespace.clone(),
         ca,
-        folder: args.out.clone(),
         notes: Default::default(),
     };
     let refusals = events::tell(client.clone(), connections.notes.subscribe());

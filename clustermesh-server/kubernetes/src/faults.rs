@@ -9,9 +9,9 @@ use clustermesh_client::Client;
 use clustermesh_decisions::kubernetes_faults::{CONTROLLER, EXPECTED_KEY, PREFIX, encode};
 use clustermesh_kubernetes_admin::replace::replace;
 use clustermesh_process::LastFault;
-use clustermesh_process::step::{self, Step};
+use clustermesh_process::step;
 use clustermesh_process::tick::tick;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::warn;
 
 use crate::store::Store;
@@ -20,24 +20,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// A report outlives its program by this time.
 const LEASE_SECONDS: i64 = 30;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Work without an end, such as a watch, has recovered once it has run for this long.
-const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 fn causes() -> String {
     encode(step::failing().into_iter().map(|(_, cause)| cause))
-}
-
-/// Awaits `work`, and clears `step` if that lasts.
-pub(crate) async fn clearing_when_stable<T>(step: &Step, work: impl Future<Output = T>) -> T {
-    let clear = async {
-        sleep(STABLE_AFTER).await;
-        step.clear();
-        std::future::pending().await
-    };
-    tokio::select! {
-        done = work => done,
-        never = clear => never,
-    }
 }
 
 /// Never returns.

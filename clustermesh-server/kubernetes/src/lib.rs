@@ -19,7 +19,6 @@ pub mod lease;
 pub mod multicluster;
 mod passwords;
 pub mod program;
-mod reconciler;
 mod service_events;
 pub mod setup;
 pub mod statuses;

@@ -17,7 +17,6 @@ mod machines;
 mod node;
 mod nodes;
 mod notes;
-mod peers;
 mod pod_certificates;
 mod pods;
 mod record;

@@ -87,7 +87,7 @@ fn client(endpoints: &[String], tls: &TlsPaths) -> Result<clustermesh_client::Cl
     info!(?endpoints, "writing to the cluster's server");
     clustermesh_client::Client::new(&ClientConfig {
         endpoints: endpoints.to_vec(),
-        tls: Some(tls.clone()),
+        tls: Some(tls.into()),
         server_name: None,
     })
 }

@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result};
 use clustermesh_kubernetes_admin::chart::FILES;
 use clustermesh_kubernetes_admin::cluster::{BACKOFF, Said as _};
 use clustermesh_kubernetes_core::fabric::FabricArgs;
+use clustermesh_kubernetes_secrets::reconciler::clearing_when_stable;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, LastFault, Listener};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -26,7 +27,6 @@ use tracing::{info, warn};
 
 use crate::crds::cilium;
 use crate::events;
-use crate::faults::clearing_when_stable;
 
 /// Time limit for applying all CRDs, and for one scrape.
 const WORK_TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,20 +2,19 @@
 //! the API server does not answer, throttles, or no longer knows the changes. Then only a new complete listing shows
 //! what is gone.
 
+use clustermesh_kubernetes_secrets::reconciler::clearing_when_stable;
 use clustermesh_process::step::{Purpose, Step};
 use std::time::Duration;
 
-use clustermesh_kubernetes_admin::cluster::reason;
 use clustermesh_kubernetes_core::readable::Readable;
 use clustermesh_kubernetes_core::seen::{Object, Seen};
+use clustermesh_kubernetes_secrets::calls::{NOT_FOUND, UNREADABLE, describe};
 use futures_util::StreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Client, Error};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-
-use crate::faults::clearing_when_stable;
 
 /// Time limit of one page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,12 +25,8 @@ const WATCH_SECONDS: u32 = 60;
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
 /// Longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
-/// The client takes an object that it cannot read for a `Status` without a code.
-const UNREADABLE: u16 = 0;
 /// The API server no longer has the changes since then.
 const GONE: u16 = 410;
-/// The API server has no such kind.
-pub(crate) const NOT_FOUND: u16 = 404;
 /// The API server does not let this program read the kind.
 const FORBIDDEN: u16 = 403;
 /// Pause between looks for the definition of a kind that is not there.
@@ -245,21 +240,6 @@ pub(crate) async fn run<K: Object, P: Pages<K>>(
             sleep(pause).await;
             resumed = Instant::now();
         }
-    }
-}
-
-/// The status code of a failure, if it has one, and its text.
-pub(crate) fn describe(failure: &watcher::Error) -> (Option<u16>, String) {
-    use watcher::Error::{InitialListFailed, WatchError, WatchFailed, WatchStartFailed};
-    match failure {
-        InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error) => match error {
-            Error::Api(status) if status.code != UNREADABLE => (Some(status.code), reason(error)),
-            Error::Api(_) => (Some(UNREADABLE), "an object cannot be read".to_owned()),
-            Error::SerdeError(_) => (Some(UNREADABLE), reason(error)),
-            _ => (None, reason(error)),
-        },
-        WatchError(status) => (Some(status.code), status.message.clone()),
-        other => (None, other.to_string()),
     }
 }
 

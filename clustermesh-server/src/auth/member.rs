@@ -7,7 +7,9 @@ use std::io;
 use std::sync::Arc;
 
 use clustermesh_process::tls::{DelegateTls, is_server_of};
-use clustermesh_process::{CertificateSubject, Organisation, ServerTls, TlsConnection, TlsPaths};
+use clustermesh_process::{
+    CertificateSubject, Organisation, ServerTls, TlsConnection, TlsMaterial,
+};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
@@ -32,7 +34,7 @@ pub fn is_transit_call(path: &str) -> bool {
 pub struct MemberTls {
     own: String,
     name: String,
-    pub(super) paths: TlsPaths,
+    pub(super) paths: TlsMaterial,
     servers: Mutex<Option<ServerTls>>,
     delegates: Mutex<Option<DelegateTls>>,
 }
@@ -49,7 +51,7 @@ fn loaded<T: Clone>(
 }
 
 impl MemberTls {
-    pub(super) fn new(own: &str, name: &str, paths: TlsPaths) -> Arc<Self> {
+    pub(super) fn new(own: &str, name: &str, paths: TlsMaterial) -> Arc<Self> {
         Arc::new(Self {
             own: own.to_owned(),
             name: name.to_owned(),
@@ -88,7 +90,7 @@ impl MemberTls {
             common_name: format!("remote-{name}"),
         };
         let caller = Caller {
-            member_ca: Some(Arc::new(self.paths.ca.clone())),
+            member_ca: Some(Arc::new(self.paths.ca.place().to_owned())),
             ..Caller::new(&subject, Some(&self.own))
         };
         Ok((caller, tls))

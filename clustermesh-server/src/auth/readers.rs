@@ -42,7 +42,7 @@ impl Readers {
             Some(ca) => self
                 .members
                 .get(peer)
-                .is_none_or(|tls| tls.paths.ca != **ca),
+                .is_none_or(|tls| tls.paths.ca.place() != **ca),
             None => self.cut_off.contains(peer),
         }
     }
@@ -61,7 +61,7 @@ impl ReadingPeers {
         let own = config.cluster.as_ref().map_or("", |own| own.name.as_str());
         let (mut members, mut reading_members) = (BTreeMap::new(), BTreeSet::new());
         for (name, known) in &config.members.known {
-            let paths = config.peer_tls_paths(&known.settings);
+            let paths = config.peer_tls(&known.settings);
             let kept = self.member(name).filter(|tls| tls.paths == paths);
             let tls = kept.unwrap_or_else(|| MemberTls::new(own, name, paths));
             members.insert(name.clone(), tls);

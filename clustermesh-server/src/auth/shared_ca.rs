@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use clustermesh_api::peer_secret::shared_ca_name;
 use clustermesh_process::tls::DelegateTls;
 use clustermesh_process::{CertificateSubject, Organisation, ServerTls, TlsError};
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -12,7 +13,7 @@ use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::server::ParsedCertificate;
 
 use super::Caller;
-use crate::config::{Config, shared_ca_name};
+use crate::config::Config;
 
 /// This cluster's certificate from that CA, and the peers that may use it.
 #[derive(Debug)]
@@ -30,7 +31,7 @@ impl SharedCa {
         let (Some(cluster), Some(first)) = (&config.cluster, peers.clone().next()) else {
             return Ok(None);
         };
-        let tls = ServerTls::load(config.peer_tls_paths(first))?;
+        let tls = ServerTls::load(config.peer_tls(first))?;
         Ok(Some(Self {
             delegate_tls: tls.for_delegates()?,
             tls,

@@ -1,11 +1,13 @@
-//! The peers that a roster adds to those of the file, and `[roster]`. Pure.
+//! The one merge of all declarations of peers, and `[roster]`. Pure.
+//!
+//! The Secret's entries come first. An entry of `[[peers]]` with the same name only adds settings to one. The roster then decides:
 //!
 //! | the other cluster | result |
 //! |---|---|
-//! | has an entry in `[[peers]]` | that entry, unchanged |
+//! | has an entry in `[[peers]]` or the Secret | that entry, unchanged |
 //! | is in our group, or in a linked one | a peer with `relay` |
 //! | is in another group, and one of the two is a founder | no peer; it may only follow the roster and meet others |
-//! | was removed, or its name was given out again | its entry in `[[peers]]` and its certificates count for nothing |
+//! | was removed, or its name was given out again | its entry and its certificates count for nothing |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -16,11 +18,25 @@ use clustermesh_api::reach::{Access, Reach, Via, reach};
 use clustermesh_api::roster::{Incarnation, Member, Relation, Roster};
 use clustermesh_api::stand_in::check_accepted;
 use clustermesh_decisions::Tie;
+use clustermesh_process::PemSet;
 use clustermesh_process::tls::member_name;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::{Config, PeerConfig, fault};
+use super::{Config, Origin, PeerConfig, fault};
+
+/// The sources that declare or remove peers, beside the file.
+#[derive(Debug, Default)]
+pub struct Declarations {
+    /// The entries of the Secret of peers.
+    pub secret: Vec<PeerConfig>,
+    /// Those of them that `disconnect` has removed. A backup or a manifest may have brought them back.
+    pub disconnected: BTreeSet<String>,
+    /// The stored roster.
+    pub roster: Roster,
+    /// The incarnations that the stored copies are of.
+    pub copied: BTreeMap<String, String>,
+}
 
 /// `[roster]`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, Serialize)]
@@ -47,8 +63,10 @@ pub struct Members {
     pub is_founder: bool,
     /// Only the roster's CAs can prove these names.
     pub cut_off: BTreeSet<String>,
-    /// Entries of the file that count for nothing, because their names are among those.
+    /// Entries that count for nothing, because their names are among those.
     pub ignored: Vec<String>,
+    /// As [`Declarations::disconnected`].
+    pub disconnected: BTreeSet<String>,
     /// The incarnation that each copy must be of.
     pub incarnations: BTreeMap<String, String>,
     /// See [`Tie`].
@@ -58,7 +76,7 @@ pub struct Members {
 /// Another member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct KnownMember {
-    /// How it is dialled and verified. The file of its CAs is that of one incarnation.
+    /// How it is dialled and verified. Its CAs are those of one incarnation.
     pub settings: PeerConfig,
     /// Whether it is a founder.
     pub is_founder: bool,
@@ -84,7 +102,7 @@ fn text_of(incarnation: &Incarnation) -> String {
 }
 
 impl Config {
-    /// The folder with the members' CAs.
+    /// The place of the members' CAs. Earlier releases have left files there.
     #[must_use]
     pub fn roster_folder(&self) -> PathBuf {
         self.data_dir.join("roster")
@@ -104,13 +122,48 @@ impl Config {
         self.members.is_founder && names.len() == 2 && names.iter().all(is_known)
     }
 
-    /// Returns the file's configuration with the effective peers. `copied` has the incarnations that the stored copies are of.
-    ///
-    /// A cluster is no peer while the store has the copy of its predecessor. So it inherits no record, id or address.
+    /// Returns the file's configuration with the effective peers. `bundles` takes the members' CAs, so open connections outlast a rotation.
     #[must_use]
-    pub fn with_roster(&self, roster: &Roster, copied: &BTreeMap<String, String>) -> Self {
+    pub fn merged(&self, declared: &Declarations, bundles: &mut PemSet) -> Self {
+        let mut config = self.with_secret(declared).with_roster(declared, bundles);
+        config
+            .members
+            .disconnected
+            .clone_from(&declared.disconnected);
+        config
+    }
+
+    fn with_secret(&self, declared: &Declarations) -> Self {
+        let mut config = self.clone();
+        let is_stored = |name: &String| declared.secret.iter().any(|of| of.name == *name);
+        config
+            .peers
+            .retain(|peer| peer.is_complete() && !is_stored(&peer.name));
+        for peer in &declared.secret {
+            if declared.disconnected.contains(&peer.name) {
+                continue;
+            }
+            let added = self.peers.iter().find(|added| added.name == peer.name);
+            let (peer, added) = (peer.clone(), added.cloned().unwrap_or_default());
+            config.peers.push(PeerConfig {
+                follow_evacuations: added.follow_evacuations,
+                node_cidrs: added.node_cidrs,
+                allow_overlap: peer.allow_overlap.or(added.allow_overlap),
+                accepted_pod_cidrs: peer.accepted_pod_cidrs.or(added.accepted_pod_cidrs),
+                relay: peer.relay || added.relay,
+                server_name: peer.server_name.or(added.server_name),
+                ..peer
+            });
+        }
+        config.complete_peers();
+        config
+    }
+
+    /// A cluster is no peer while the store has the copy of its predecessor. So it inherits no record, id or address.
+    fn with_roster(&self, declared: &Declarations, bundles: &mut PemSet) -> Self {
+        let Declarations { roster, copied, .. } = declared;
         let own = self.cluster.as_ref().map_or("", |own| own.name.as_str());
-        let mut members = self.members_of(own, roster);
+        let mut members = self.members_of(own, roster, bundles);
         let is_awaited = |name: &String| {
             let both = copied.get(name).zip(members.incarnations.get(name));
             both.is_some_and(|(copied, present)| copied != present)
@@ -146,7 +199,7 @@ impl Config {
         }
     }
 
-    fn members_of(&self, own: &str, roster: &Roster) -> Members {
+    fn members_of(&self, own: &str, roster: &Roster, bundles: &mut PemSet) -> Members {
         let is_later = |member: &Member| member.incarnation.number > 1;
         let mut members = Members {
             is_founder: roster.member(own).is_some_and(|entry| entry.is_founder),
@@ -156,15 +209,17 @@ impl Config {
             let incarnation = text_of(&member.incarnation);
             let relation = roster.relation(own, name);
             if relation != Relation::Apart {
-                let file = format!("{name}-{incarnation}.crt");
+                let place = self
+                    .roster_folder()
+                    .join(format!("{name}-{incarnation}.crt"));
                 let settings = PeerConfig {
                     name: name.clone(),
                     endpoints: member.entry_points.clone(),
-                    ca: Some(self.roster_folder().join(file)),
+                    ca: Some(bundles.put(place, &format!("roster/{name}/ca"), &member.bundle)),
                     server_name: Some(member_name(own, name)),
                     allow_overlap: Some(true),
                     relay: true,
-                    is_of_roster: true,
+                    origin: Origin::Roster,
                     ..PeerConfig::default()
                 };
                 let known = KnownMember {

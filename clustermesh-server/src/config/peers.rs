@@ -1,14 +1,15 @@
-//! `[[peers]]`: the clusters that this one copies from.
+//! A cluster that this one copies from. An entry of `[[peers]]` has this form, and all other declarations are brought into it.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use clustermesh_api::Endpoint;
 use clustermesh_api::limits::MAX_PEERS;
 use clustermesh_api::names::check_cluster_name;
+use clustermesh_api::peer_secret::shared_ca_name;
 use clustermesh_api::reach::{Access, Reach, Via, reach};
 use clustermesh_api::stand_in::check_accepted;
 use clustermesh_decisions::AgreedRanges;
+use clustermesh_process::Pem;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
@@ -24,18 +25,22 @@ pub struct PeerConfig {
     /// The peer's cluster name.
     pub name: String,
     /// `host:port` or `https://host:port`, tried in turn. Empty: the peer dials in, which needs `relay` and `server_name`.
+    #[serde(default)]
     pub endpoints: Vec<String>,
     /// The peer's server moves between its Kubernetes nodes. If no endpoint answers, it is looked for on those.
     #[serde(default)]
     pub search_nodes: bool,
     /// CA of the peer's server; default: `tls.ca`.
-    pub ca: Option<PathBuf>,
+    pub ca: Option<Pem>,
     /// Client certificate shown to the peer; default: `tls.cert`.
-    pub cert: Option<PathBuf>,
+    pub cert: Option<Pem>,
     /// Its key; default: `tls.key`.
-    pub key: Option<PathBuf>,
+    pub key: Option<Pem>,
     /// The key that replaces `key`. Its certificate is written beside it, as `.crt`. Once `key` is the same, the peer revokes the earlier ones.
-    pub next_key: Option<PathBuf>,
+    pub next_key: Option<Pem>,
+    /// Takes that certificate instead, if the key is in no file.
+    #[serde(skip)]
+    pub next_cert: Option<Pem>,
     /// Name expected in the peer's certificate; default: the endpoint's host.
     pub server_name: Option<String>,
     /// `ca` has certified both clusters. This server then also shows `cert` to the peer when that one calls, and admits it by `ca`.
@@ -65,18 +70,34 @@ pub struct PeerConfig {
     pub node_cidrs: Vec<IpNetwork>,
     /// The peer's IPv4 pod ranges within these keep their real addresses, unless they are in use here. All others are mapped.
     pub accepted_pod_cidrs: Option<Vec<IpNetwork>>,
-    /// The roster has made this entry.
+    /// The source of its declaration.
     #[serde(skip)]
-    pub is_of_roster: bool,
+    pub origin: Origin,
 }
 
-/// The DNS name in a cluster's certificate from a shared CA.
-#[must_use]
-pub fn shared_ca_name(cluster: &str) -> String {
-    format!("{cluster}.peer.clustermesh.internal")
+/// The owner of a peer's declaration.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Origin {
+    /// `[[peers]]`.
+    #[default]
+    File,
+    /// The Secret of peers, which `connect`, ClusterConnections and Helm values fill. The text identifies one connection of the two
+    /// clusters through all renewals.
+    Secret(String),
+    /// The roster.
+    Roster,
 }
 
 impl PeerConfig {
+    fn dials_in(&self) -> bool {
+        self.relay && self.server_name.is_some() && !self.search_nodes
+    }
+
+    /// Whether it says how the two clusters reach each other. Otherwise it can only add settings to an entry of the Secret.
+    pub(super) fn is_complete(&self) -> bool {
+        !self.endpoints.is_empty() || self.dials_in()
+    }
+
     fn access(&self) -> Access {
         Access::of(&self.endpoints, self.relay, &self.via)
     }
@@ -119,9 +140,12 @@ impl PeerConfig {
 }
 
 impl Config {
-    /// Decides where each peer is met.
-    pub(super) fn find_meeting_points(&mut self) {
+    /// Fills in the defaults that depend on other settings, and decides where each peer is met.
+    pub(super) fn complete_peers(&mut self) {
         let own = self.cluster.as_ref().map_or("", |own| own.name.as_str());
+        for peer in &mut self.peers {
+            peer.allow_overlap.get_or_insert(peer.relay);
+        }
         let all = self.peers.clone();
         for peer in &mut self.peers {
             let reached = reach(own, None, &peer.access());
@@ -185,55 +209,53 @@ impl Config {
         let mut names = BTreeSet::new();
         for (index, peer) in self.peers.iter().enumerate() {
             let key = |field: &str| format!("peers[{index}].{field}");
-            check_cluster_name(&peer.name).map_err(|error| (key("name"), error.to_string()))?;
-            if self
-                .cluster
-                .as_ref()
-                .is_some_and(|cluster| cluster.name == peer.name)
-            {
-                return Err((
-                    key("name"),
-                    format!("{:?} is this cluster's own name", peer.name),
-                ));
-            }
+            self.check_peer(peer)
+                .map_err(|(field, reason)| (key(field), reason))?;
             if !names.insert(peer.name.as_str()) {
                 return Err((key("name"), format!("{:?} is listed twice", peer.name)));
             }
-            let dials_in = peer.relay && peer.server_name.is_some() && !peer.search_nodes;
-            if peer.endpoints.is_empty() && !dials_in {
-                return Err(fault(
-                    &key("endpoints"),
-                    "give a host:port. A peer that dials in needs `relay = true` and `server_name`, and no `search_nodes`",
-                ));
-            }
-            if !peer.via.is_empty() && !peer.endpoints.is_empty() {
-                return Err(fault(&key("via"), "it needs `endpoints = []`"));
-            }
-            // An unknown name is an error of the peer's status. Disconnecting a meeting point must not stop this server.
-            peer.via
-                .check(|_| true)
-                .map_err(|error| (key("via"), error.to_string()))?;
-            if peer.endpoints.len() > MAX_ENDPOINTS_PER_PEER {
-                return Err((
-                    key("endpoints"),
-                    format!("give 1 to {MAX_ENDPOINTS_PER_PEER} host:port"),
-                ));
-            }
-            for endpoint in &peer.endpoints {
-                check_endpoint(endpoint).map_err(|reason| (key("endpoints"), reason))?;
-            }
-            if peer.cert.is_some() != peer.key.is_some() {
-                return Err((key("cert"), "cert and key come together".to_owned()));
-            }
-            check_accepted(
-                peer.accepted_pod_cidrs.as_deref().unwrap_or_default(),
-                &peer.pod_cidrs,
-            )
-            .map_err(|error| (key("accepted_pod_cidrs"), error.to_string()))?;
-            if peer.shared_ca {
-                self.check_shared_ca(peer)
-                    .map_err(|(field, reason)| (key(field), reason))?;
-            }
+        }
+        Ok(())
+    }
+
+    /// Returns the field at fault, and the reason.
+    pub(crate) fn check_peer(&self, peer: &PeerConfig) -> Result<(), (&'static str, String)> {
+        check_cluster_name(&peer.name).map_err(|error| ("name", error.to_string()))?;
+        if self.cluster.iter().any(|own| own.name == peer.name) {
+            return Err((
+                "name",
+                format!("{:?} is this cluster's own name", peer.name),
+            ));
+        }
+        let is_addition = self.secrets.is_some() && peer.origin == Origin::File;
+        if !peer.is_complete() && !is_addition {
+            let reason = "give a host:port. A peer that dials in needs `relay = true` and `server_name`, and no `search_nodes`";
+            return Err(("endpoints", reason.to_owned()));
+        }
+        if !peer.via.is_empty() && !peer.endpoints.is_empty() {
+            return Err(("via", "it needs `endpoints = []`".to_owned()));
+        }
+        // An unknown name is an error of the peer's status. Disconnecting a meeting point must not stop this server.
+        peer.via
+            .check(|_| true)
+            .map_err(|error| ("via", error.to_string()))?;
+        if peer.endpoints.len() > MAX_ENDPOINTS_PER_PEER {
+            return Err((
+                "endpoints",
+                format!("give 1 to {MAX_ENDPOINTS_PER_PEER} host:port"),
+            ));
+        }
+        for endpoint in &peer.endpoints {
+            check_endpoint(endpoint).map_err(|reason| ("endpoints", reason))?;
+        }
+        if peer.cert.is_some() != peer.key.is_some() {
+            return Err(("cert", "cert and key come together".to_owned()));
+        }
+        let accepted = peer.accepted_pod_cidrs.as_deref().unwrap_or_default();
+        check_accepted(accepted, &peer.pod_cidrs)
+            .map_err(|error| ("accepted_pod_cidrs", error.to_string()))?;
+        if peer.shared_ca {
+            self.check_shared_ca(peer)?;
         }
         Ok(())
     }
@@ -241,7 +263,7 @@ impl Config {
     /// The server must choose its certificate before it knows which peer calls.
     fn check_shared_ca(&self, peer: &PeerConfig) -> Result<(), (&'static str, String)> {
         let first = self.peers.iter().find(|of| of.shared_ca).unwrap_or(peer);
-        let is_same = self.peer_tls_paths(first) == self.peer_tls_paths(peer);
+        let is_same = self.peer_tls(first) == self.peer_tls(peer);
         if peer.ca.is_none() || peer.cert.is_none() || !is_same {
             let reason = "it needs `ca`, `cert` and `key`, the same for all such peers";
             return Err(("shared_ca", reason.to_owned()));

@@ -96,8 +96,8 @@ fn a_small_file_gets_the_defaults() {
         })
     );
     assert_eq!(config.cluster.as_ref().unwrap().max_connected_clusters, 255);
-    let peer = config.peer_tls_paths(&config.peers[0]);
-    assert!(peer.cert.ends_with("remote.pem") && peer.ca.ends_with("ca.pem"));
+    let peer = config.peer_tls(&config.peers[0]);
+    assert!(peer.cert.place().ends_with("remote.pem") && peer.ca.place().ends_with("ca.pem"));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clustermesh_https::Proxy;
 use clustermesh_jwt::KeySet;
+use clustermesh_process::step::{Purpose, Step};
 use http::Uri;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -40,6 +41,7 @@ pub struct Published {
     proxy: Option<Proxy>,
     attempt_interval: Duration,
     known: Mutex<Known>,
+    fetching: Step,
 }
 
 #[derive(Debug, Default)]
@@ -85,6 +87,10 @@ impl Published {
             authorities,
             attempt_interval: ATTEMPT_INTERVAL,
             known: Mutex::default(),
+            fetching: Step::new(
+                Purpose::Task,
+                "cannot fetch the keys of an issuer, and tries again with its next token",
+            ),
         }
     }
 
@@ -114,11 +120,12 @@ impl Published {
             match fetched {
                 Ok(keys) => {
                     info!(url = %self.url, "keys of an issuer fetched");
+                    self.fetching.clear();
                     known.keys = Some((Arc::new(keys), Instant::now()));
                 }
                 Err(reason) => {
-                    warn!(url = %self.url, reason, "cannot fetch the keys of an issuer; retrying with the next token");
                     known.fault = format!("{}: {reason}", self.url);
+                    self.fetching.fail(&known.fault);
                 }
             }
         }

@@ -20,7 +20,7 @@ impl OwnUrls {
     /// As the configuration has them.
     #[must_use]
     pub fn of(config: &Config) -> Self {
-        let name = public_name(&config.server_tls_paths()).ok().flatten();
+        let name = public_name(config.server_tls_paths()).ok().flatten();
         Self {
             is_configured: !config.own_client_urls().is_empty(),
             clear: config.listen_client_clear,

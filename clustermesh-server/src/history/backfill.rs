@@ -32,7 +32,7 @@ pub(super) async fn run(history: History, store: Store, tls: TlsPaths) {
         for member in store.replica().status().members {
             let config = ClientConfig {
                 endpoints: member.node.client_urls,
-                tls: Some(tls.clone()),
+                tls: Some((&tls).into()),
                 server_name: None,
             };
             if member.id != store.member_id()

@@ -24,10 +24,14 @@ pub(super) async fn keep(
     secrets: Secrets,
     metrics: ControllerMetrics,
 ) {
+    let failed = |error: CopyError| {
+        metrics.count_failure("history-copy");
+        crate::retried::failed("cannot keep the recent history in Kubernetes", error);
+    };
     let mut copied = loop {
         match restore(&history, &store, &secrets).await {
             Ok(newest) => break newest,
-            Err(_) => metrics.count_failure("history-copy"),
+            Err(error) => failed(error),
         }
         sleep(PAUSE).await;
     };
@@ -38,7 +42,7 @@ pub(super) async fn keep(
             match update(&history, &store, &secrets, &mut copied).await {
                 Ok(false) => break,
                 Ok(true) => {}
-                Err(_) => metrics.count_failure("history-copy"),
+                Err(error) => failed(error),
             }
             sleep(PAUSE).await;
         }

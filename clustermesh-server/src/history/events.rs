@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use clustermesh_history::conditions::{Observed, plan};
+use clustermesh_process::TaskGroup;
 use clustermesh_process::tick::tick;
-use clustermesh_process::{LastFault, TaskGroup};
 use clustermesh_raft::REVISION_BUMP;
 use tokio::time::Instant;
 use tonic::Status;
-use tracing::warn;
 
 use crate::mesh::agents::dead::Evidence;
 use crate::mesh::conditions::Monitor;
 use crate::mesh::gossip::Gossip;
 use crate::mesh::reader::StateReader;
+use crate::retried;
 use crate::store::Store;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,24 +46,21 @@ impl Events {
     /// Call it once the configured peers are known. A restore is then on record before the first client's change.
     pub async fn start(self, tasks: &mut TaskGroup) {
         if self.store.leading_term().is_some() {
-            // The task tries again, and logs a failure.
+            // The task tries again, and reports a failure.
             let _ = self.record(false).await;
         }
         tasks.spawn("history-events", self.run());
     }
 
     async fn run(self) {
-        let (mut followed, mut last) = (Instant::now(), LastFault::default());
+        let mut followed = Instant::now();
         loop {
             if self.store.leading_term().is_none() {
                 followed = Instant::now();
-                last.clear();
-            } else if let Err(status) = self.record(followed.elapsed() >= SETTLE).await
-                && last.raise(status.message())
-            {
-                warn!(
-                    error = status.message(),
-                    "cannot record an event of the mesh in the history; retrying"
+            } else if let Err(status) = self.record(followed.elapsed() >= SETTLE).await {
+                retried::failed(
+                    "cannot record an event of the mesh in the history",
+                    status.message(),
                 );
             }
             tick(LOOK_INTERVAL).await;

@@ -55,6 +55,8 @@ impl Gossip {
         let mut told = wire::Gossip::decode(message).map_err(|error| error.to_string())?;
         self.replicas
             .set(from, Fault::HistoryFailing, told.history_failing);
+        self.replicas
+            .set_failing_steps(from, std::mem::take(&mut told.failing_steps));
         if let Some(leading) = told.leading.take() {
             self.peers.take_from_leader(leading);
             self.faults
@@ -118,6 +120,7 @@ impl Gossip {
                     message.traffic = self.sessions.traffic().to_tell();
                 }
                 message.history_failing = self.replicas.is_own_history_failing();
+                message.failing_steps = ReplicaHealth::own_failing_steps();
                 message.awaits_peers = self.peers.is_awaited_here();
                 message.sent_unix_ms = clustermesh_raft::wall_clock();
                 let version = message.to_version;

@@ -46,11 +46,12 @@ use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tracing::{info, warn};
 
-use crate::config::{Config, PeerConfig, url_of};
+use crate::config::{Config, Origin, PeerConfig, url_of};
 use crate::mesh::peering::writer::Writer;
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::LiveReader;
 use crate::metrics::{ClusterLabels, PeeringMetrics};
+use crate::retried;
 use crate::store::Store;
 
 pub use discovery::DiscoveryService;
@@ -193,7 +194,7 @@ impl Peering {
             match shared.link(config, peer) {
                 Ok(link) => links.push((peer.clone(), link)),
                 // No other cluster's entry may keep this server from starting.
-                Err(error) if peer.is_of_roster => {
+                Err(error) if peer.origin != Origin::File => {
                     LINKS.fail(format_args!("{}: {error}", peer.name))
                 }
                 Err(error) => return Err(error.into()),
@@ -255,7 +256,7 @@ impl Peering {
             forgetting.spawn_finite("incarnations", note);
             for (peer, link) in links.drain(..) {
                 let mut group = drain.group();
-                if !peer.is_of_roster {
+                if peer.origin != Origin::Roster {
                     let follow =
                         credentials::follow(Arc::clone(&shared), current.clone(), peer.clone());
                     group.spawn("peer-credentials", follow);
@@ -348,7 +349,7 @@ pub(crate) fn client_config(config: &Config, peer: &PeerConfig) -> ClientConfig 
             [] => vec![reverse::ENDPOINT.to_owned()],
             listed => listed.iter().map(|endpoint| url_of(endpoint)).collect(),
         },
-        tls: Some(config.peer_tls_paths(peer)),
+        tls: Some(config.peer_tls(peer)),
         server_name: peer.server_name.clone(),
     }
 }
@@ -417,10 +418,9 @@ async fn forget_others(shared: Arc<Shared>, terms: Arc<Terms>) {
                 Ok(records) => info!(cluster, records, "not a peer any more, its copy is removed"),
                 Err(status) => {
                     failed = true;
-                    warn!(
-                        cluster,
-                        error = status.message(),
-                        "cannot remove the records of a former peer; retrying"
+                    retried::failed(
+                        "cannot remove the records of a former peer",
+                        format_args!("{cluster}: {}", status.message()),
                     );
                 }
             }

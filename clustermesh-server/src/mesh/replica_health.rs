@@ -1,6 +1,6 @@
 //! The conditions of the store's replicas, as one of them sees them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use clustermesh_conditions::Condition;
@@ -12,13 +12,18 @@ use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
 
 use crate::metrics::Flag;
+use crate::retried;
 use crate::store::Store;
+
+/// Every message to another replica has them.
+const TOLD_STEPS_MAX: usize = 16;
 
 /// The gossip between the replicas keeps it current; clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaHealth {
     own_history_failing: Flag,
     faults: Arc<Mutex<BTreeSet<(ReplicaId, Fault)>>>,
+    failing_steps: Arc<Mutex<BTreeMap<ReplicaId, Vec<String>>>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +38,7 @@ impl ReplicaHealth {
     pub fn new(own_history_failing: Flag) -> Self {
         Self {
             own_history_failing,
-            faults: Arc::default(),
+            ..Self::default()
         }
     }
 
@@ -48,6 +53,14 @@ impl ReplicaHealth {
         } else {
             faults.remove(&(replica, fault));
         }
+    }
+
+    pub(super) fn own_failing_steps() -> Vec<String> {
+        retried::causes().take(TOLD_STEPS_MAX).collect()
+    }
+
+    pub(super) fn set_failing_steps(&self, replica: ReplicaId, causes: Vec<String>) {
+        self.failing_steps.lock().insert(replica, causes);
     }
 
     /// Counts this replica, and the others that take its messages.
@@ -70,9 +83,19 @@ impl ReplicaHealth {
         };
         let mut found = Vec::new();
         let own = object(store.member_id()).unwrap_or_else(|| "server".to_owned());
-        for (_, cause) in clustermesh_process::step::failing() {
+        for cause in retried::causes() {
             found.push(SERVER_TASK_FAILS.raise(&own, cause));
         }
+        self.failing_steps.lock().retain(|replica, causes| {
+            let raise = |object| {
+                found.extend(
+                    causes
+                        .iter()
+                        .map(|cause| SERVER_TASK_FAILS.raise(&object, cause)),
+                )
+            };
+            object(*replica).map(raise).is_some()
+        });
         for alarm in store.read(|state| Vec::from_iter(state.alarms())) {
             // An alarm outlasts its replica, and etcd's clients may raise one for any id.
             let object = object(alarm.member_id).unwrap_or_else(|| "store".to_owned());

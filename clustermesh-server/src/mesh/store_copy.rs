@@ -118,14 +118,17 @@ pub struct StoreCopy(Option<Arc<Shared>>);
 
 impl StoreCopy {
     /// Returns once the store is at least as new as the copy. Nothing else may use the store before.
-    pub async fn start(
+    pub(crate) async fn start(
         current: &watch::Receiver<Arc<Config>>,
+        secrets: Option<Secrets>,
         store: &Store,
         metrics: &ControllerMetrics,
         tasks: &mut TaskGroup,
     ) -> Self {
         let config = Arc::clone(&current.borrow());
-        let (Some(section), Some(cluster)) = (&config.store_copy, &config.cluster) else {
+        let (Some(secrets), Some(section), Some(cluster)) =
+            (secrets, &config.store_copy, &config.cluster)
+        else {
             return Self(None);
         };
         let writer = Writer {
@@ -134,7 +137,8 @@ impl StoreCopy {
             generation: Generation::of_file(&config.tls.cert)
                 .map_or(0, |generation| generation.number),
         };
-        let mut copier = Copier::new(store.clone(), &cluster.name, writer, section.clone());
+        let is_chosen = section.snapshot_generation == Some(writer.generation);
+        let mut copier = Copier::new(store.clone(), &cluster.name, writer, secrets, is_chosen);
         let opening = Box::pin(async {
             let (mut backoff, mut last) = (
                 Backoff::new(RETRY_PAUSE_MIN, LOOK_INTERVAL),

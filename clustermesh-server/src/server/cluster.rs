@@ -9,7 +9,7 @@ use clustermesh_api::limits::MAX_GRPC_RECV_BYTES;
 use clustermesh_client::tunnel::MESSAGE_BYTES_MAX;
 use clustermesh_decisions::ClusterSettings;
 use clustermesh_decisions::allocate::Start;
-use clustermesh_process::{Drain, LastFault, ReadyToken, TaskGroup, Tasks};
+use clustermesh_process::{Drain, ReadyToken, TaskGroup, Tasks};
 use clustermesh_rpc::v1::agent_tunnel_server::AgentTunnelServer;
 use clustermesh_rpc::v1::mesh_server::MeshServer;
 use clustermesh_rpc::v1::node_session_server::NodeSessionServer;
@@ -39,6 +39,7 @@ use crate::mesh::roster;
 use crate::mesh::store_copy::StoreCopy;
 use crate::mesh::tunnel::TunnelService;
 use crate::metrics::Metrics;
+use crate::retried;
 use crate::spiffe::{Issuer, SvidService};
 use crate::store::Store;
 use crate::trust::Trust;
@@ -91,7 +92,8 @@ pub(super) async fn start(
         metrics,
         drain,
     } = base;
-    let spiffe = Issuer::load(config).map_err(|reason| anyhow::anyhow!("spiffe: {reason}"))?;
+    let running = Arc::clone(&current.borrow());
+    let spiffe = Issuer::load(&running).map_err(|reason| anyhow::anyhow!("spiffe: {reason}"))?;
     let settle = config
         .cluster
         .as_ref()
@@ -324,14 +326,8 @@ async fn write_own(store: &Store, parts: &ClusterParts) -> Result<(), tonic::Sta
 async fn tell_overlaps(store: Store, parts: ClusterParts) {
     let mut current = parts.current.clone();
     while current.changed().await.is_ok() {
-        let mut last = LastFault::default();
         while let Err(status) = write_own(&store, &parts).await {
-            if last.raise(status.message()) {
-                warn!(
-                    error = last.current(),
-                    "cannot tell peers of allow_overlap; retrying"
-                );
-            }
+            retried::failed("cannot tell peers of allow_overlap", status.message());
             tokio::time::sleep(OWN_RECORDS_RETRY_PAUSE).await;
         }
     }

@@ -1,8 +1,7 @@
-//! Follows the roster, and `[[peers]]`, `[roster]`, `[advertise]`, `only_listed_peers` and `meeting_point` in the configuration file.
+//! Follows the roster, the Secret of peers, and `[[peers]]`, `[roster]`, `[advertise]`, `only_listed_peers` and `meeting_point` in the configuration file.
 //! So connecting a cluster restarts no server.
 
 use std::future::pending;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,10 +9,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, ensure};
 use clustermesh_client::Client;
-use clustermesh_process::LastFault;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::tick::tick;
 use clustermesh_process::tls::CertificateEnds;
+use clustermesh_process::{LastFault, PemSet};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use tokio::sync::watch;
@@ -22,7 +21,7 @@ use tokio::time::sleep;
 use tracing::info;
 
 use crate::auth::ReadingPeers;
-use crate::config::Config;
+use crate::config::{Config, PeerConfig};
 use crate::mesh::peering::{client_config, effective};
 use crate::metrics::ControllerMetrics;
 use crate::store::Store;
@@ -31,8 +30,6 @@ use crate::store::Store;
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// A file that has replaced another is usually complete, so it is compared again sooner than one that is written in place.
 const REPLACED_SETTLES: Duration = Duration::from_millis(50);
-/// Pause after the members' CAs could not be written.
-const WRITE_RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// The ends of all certificates, also of those for peers that were added later.
 #[derive(Debug)]
@@ -40,45 +37,43 @@ pub(super) struct Certificates(pub watch::Receiver<Arc<Config>>);
 
 impl Collector for Certificates {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let files = self.0.borrow().all_tls_paths();
+        let files = self.0.borrow().all_tls();
         CertificateEnds::new(files).encode(encoder)
     }
 }
 
-/// Publishes the running configuration of the stored roster. The result does so again after each change, and never returns.
+/// Publishes the running configuration. The result does so again after each change, and never returns.
 pub(super) fn start(
     current: watch::Sender<Arc<Config>>,
+    mut secret: watch::Receiver<Vec<PeerConfig>>,
     store: &Store,
     readers: &ReadingPeers,
     metrics: &ControllerMetrics,
 ) -> impl Future<Output = ()> + use<> {
     let (files, mut file) = watch::channel(Arc::clone(&current.borrow()));
-    let (store, readers, metrics) = (store.clone(), readers.clone(), metrics.clone());
+    let (store, metrics) = (store.clone(), metrics.clone());
     readers.follow(&file.borrow());
+    // The store has these CAs too, and nothing reads the files.
+    _ = std::fs::remove_dir_all(file.borrow().roster_folder());
     let mut publisher = Publisher {
-        step: Step::new(
-            Purpose::Certificate,
-            "cannot write the CAs of the mesh's members",
-        ),
-        has_failed: false,
         current,
-        readers,
+        readers: readers.clone(),
+        bundles: PemSet::default(),
     };
     let mut changed = Box::pin(effective::changed(&store));
-    publisher.publish(effective::configuration(&file.borrow(), &store));
+    publisher.publish(&file.borrow(), &secret.borrow(), &store);
     let publish = async move {
         loop {
             tokio::select! {
                 () = &mut changed => changed = Box::pin(effective::changed(&store)),
                 Ok(()) = file.changed() => {}
-                () = sleep(WRITE_RETRY_PAUSE), if publisher.has_failed => {}
+                Ok(()) = secret.changed() => {}
             }
-            let (file, store) = (Arc::clone(&file.borrow_and_update()), store.clone());
-            // A joining cluster writes a file for each member. The task fails only when the runtime stops.
-            if let Ok(made) = spawn_blocking(move || effective::configuration(&file, &store)).await
-            {
-                publisher.publish(made);
-            }
+            publisher.publish(
+                &file.borrow_and_update(),
+                &secret.borrow_and_update(),
+                &store,
+            );
         }
     };
     async move {
@@ -92,24 +87,19 @@ pub(super) fn start(
 struct Publisher {
     current: watch::Sender<Arc<Config>>,
     readers: ReadingPeers,
-    step: Step,
-    has_failed: bool,
+    bundles: PemSet,
 }
 
 impl Publisher {
-    fn publish(&mut self, (new, written): (Config, io::Result<()>)) {
-        self.step.note(&written);
-        // Links that lacked their file begin at the next configuration.
-        let has_healed =
-            std::mem::replace(&mut self.has_failed, written.is_err()) && written.is_ok();
+    fn publish(&mut self, file: &Config, secret: &[PeerConfig], store: &Store) {
+        let new = effective::configuration(file, secret, store, &mut self.bundles);
         let old = Arc::clone(&self.current.borrow());
-        if new == *old && !has_healed {
+        if new == *old {
             return;
         }
         if new.peers != old.peers {
             info!(peers = ?new.peer_names(), "the configured peers have changed");
         }
-        effective::remove_bundles(&new.roster_folder(), [&old, &new]);
         self.readers.follow(&new);
         self.current.send_replace(Arc::new(new));
     }

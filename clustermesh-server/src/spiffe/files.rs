@@ -92,14 +92,17 @@ fn check_apart(
     section: &SpiffeSection,
     ca: &WorkloadAuthority,
 ) -> Result<(), String> {
-    for paths in config.all_tls_paths() {
-        let trusted =
-            CertificateDer::pem_file_iter(&paths.ca).map_err(|error| at(&paths.ca, error))?;
+    for paths in config.all_tls() {
+        let text = paths
+            .ca
+            .read()
+            .map_err(|error| format!("{}: {error}", paths.ca))?;
+        let trusted = CertificateDer::pem_slice_iter(&text);
         let mut trusted = trusted.flatten().filter_map(|der| public_key_of(&der));
         if trusted.any(|trusted| ca.public_keys.contains(&trusted)) {
             let fault = format!(
                 "this CA is also in {}, which authenticates nodes and servers; give workloads a CA of their own",
-                paths.ca.display()
+                paths.ca
             );
             return Err(at(&section.ca_cert, fault));
         }

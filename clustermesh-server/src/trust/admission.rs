@@ -166,7 +166,7 @@ impl Trust {
     /// Whether this user of Kubernetes is revoked.
     #[must_use]
     pub fn refuses_user(&self, name: &str) -> bool {
-        self.read(orders).refused_users.contains(name)
+        self.read(|reader| clustermesh_decisions::removals::is_refused(reader, name))
     }
 
     /// Refuses a certificate from before its revocation, which no list names if no server had seen it.

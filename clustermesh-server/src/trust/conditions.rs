@@ -7,6 +7,7 @@ use clustermesh_conditions::catalogue::certificates::{
 };
 use clustermesh_conditions::catalogue::settings::PEER_ENTRY_IGNORED;
 use clustermesh_decisions::trust::orders;
+use clustermesh_process::TlsMaterial;
 
 use super::{Trust, expiries, now_seconds};
 
@@ -18,14 +19,14 @@ impl Trust {
     #[must_use]
     pub fn conditions(&self) -> Vec<Condition> {
         let config = self.config();
-        let own = config.server_tls_paths();
+        let own = TlsMaterial::from(config.server_tls_paths());
         let replica = config
             .replica
             .iter()
-            .map(|section| ("replicas".to_owned(), section.tls_paths(&config.tls)));
+            .map(|section| ("replicas".to_owned(), section.tls_paths(&config.tls).into()));
         let peers = config
             .listed_peers()
-            .map(|peer| (format!("peer {}", peer.name), config.peer_tls_paths(peer)));
+            .map(|peer| (format!("peer {}", peer.name), config.peer_tls(peer)));
         let others = replica.chain(peers).filter(|(_, paths)| *paths != own);
         let all = [("server".to_owned(), own.clone())]
             .into_iter()
@@ -49,6 +50,10 @@ impl Trust {
         }
         for peer in &config.members.ignored {
             let cause = "the roster has removed or replaced one of the two clusters, so this entry of [[peers]] is ignored";
+            found.push(PEER_ENTRY_IGNORED.raise(format!("peer {peer}"), cause));
+        }
+        for peer in &config.members.disconnected {
+            let cause = "`clustermesh disconnect` has removed it, so the entry that a backup or manifest has brought back is ignored. `clustermesh connect` makes a new one";
             found.push(PEER_ENTRY_IGNORED.raise(format!("peer {peer}"), cause));
         }
         if self.read(orders).is_pending() {

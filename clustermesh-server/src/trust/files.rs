@@ -23,8 +23,6 @@ use crate::config::Config;
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// Unchanged files are read this often, because certificates age.
 const READ_INTERVAL: Duration = Duration::from_secs(4);
-/// See [`Files::is_stored`].
-const STORED: &str = "stored";
 
 /// The last usable state of the files.
 #[derive(Debug, Default)]
@@ -67,6 +65,8 @@ pub(super) struct Progress {
     /// The generation that the files have durably.
     pub applied: u64,
     pub fault: Option<String>,
+    /// The digest of the CA when its Secret last had the same.
+    stored: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -95,8 +95,7 @@ impl Files {
         let files = Arc::new(Self {
             own,
             signing: section.map(|section| [section.ca_cert.clone(), section.ca_key.clone()]),
-            are_of_secret: section
-                .is_some_and(|section| section.ca_key.with_extension(STORED).exists()),
+            are_of_secret: config.secrets.is_some(),
             views: watch::Sender::default(),
             progress: Mutex::default(),
             memory: Mutex::default(),
@@ -182,15 +181,23 @@ impl Files {
         self.progress.lock().fault = fault;
     }
 
-    /// On Kubernetes the files are in memory. The pod's other container saves them in a Secret, and notes their digest beside the key.
+    /// On Kubernetes the files are in memory, so a change is durable only once the Secret has it.
     fn is_stored(&self) -> bool {
-        self.signing.iter().all(|[certificate, key]| {
-            let Ok(noted) = read(&key.with_extension(STORED)) else {
-                return true;
-            };
+        let mut signing = self.signing.iter().filter(|_| self.are_of_secret);
+        signing.all(|[certificate, key]| {
             let [certificate, key] = [certificate, key].map(|path| read(path).unwrap_or_default());
-            Pair { certificate, key }.digest() == noted
+            self.progress.lock().stored == Some(Pair { certificate, key }.digest())
         })
+    }
+
+    /// Notes that the Secret has this CA.
+    pub(crate) fn note_stored(&self, ca: &Pair) {
+        self.progress.lock().stored = Some(ca.digest());
+    }
+
+    /// Reports each change of the CAs or the revocations.
+    pub(crate) fn changes(&self) -> watch::Receiver<impl Send + Sync + use<>> {
+        self.views.subscribe()
     }
 
     fn reload(&self, memory: &mut Memory) -> Result<()> {

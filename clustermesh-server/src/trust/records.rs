@@ -17,7 +17,7 @@ use clustermesh_decisions::{Draft, Reader, roster};
 use clustermesh_process::tick::tick;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
-use tracing::{debug, info};
+use tracing::info;
 
 use super::{Trust, now_seconds, read_signing_key, replica_name};
 use crate::mesh::planner::Planner;
@@ -78,7 +78,7 @@ impl Trust {
                 && let Err(error) = self.write_records(&planner, &mut forgotten).await
             {
                 self.controllers.count_failure("ca-records");
-                debug!(%error, "cannot record certificates; retrying");
+                crate::retried::failed("cannot record certificates", error);
             }
             tick(LOOK_INTERVAL).await;
         }
@@ -234,7 +234,7 @@ impl Trust {
             .all(|ca| signer.is_or_succeeds(ca));
         for peer in config.peers.iter().filter(|_| has_only_ours) {
             anyhow::ensure!(
-                config.peer_tls_paths(peer).ca != config.tls.ca,
+                config.peer_tls(peer).ca.file() != Some(&config.tls.ca),
                 "peer {} has the same CA; first give its [[peers]] entry a copy of tls.ca as `ca`, and a `cert` of its own, in both clusters",
                 peer.name
             );
@@ -282,13 +282,17 @@ impl Trust {
             .peers
             .iter()
             .filter(|peer| peer.shared_ca)
-            .filter_map(|peer| peer.ca.as_ref());
-        for path in of_peers.chain(config.spiffe.iter().map(|section| &section.ca_cert)) {
-            let is_shared = clustermesh_ca::Bundle::parse(&read(path)?)?.trusts(&offered.key_id);
+            .filter_map(|peer| peer.ca.clone());
+        for path in of_peers.chain(
+            config
+                .spiffe
+                .iter()
+                .map(|section| (&section.ca_cert).into()),
+        ) {
+            let is_shared = clustermesh_ca::Bundle::parse(&read(&path)?)?.trusts(&offered.key_id);
             anyhow::ensure!(
                 !is_shared,
-                "this CA is also in {}; give the cluster one of its own",
-                path.display()
+                "this CA is also in {path}; give the cluster one of its own"
             );
         }
         self.check_ca_is_not_a_peers(&signer)?;

@@ -8,9 +8,10 @@ use clustermesh_client::trust::read;
 use clustermesh_core::auth::Access;
 use clustermesh_decisions::Reader;
 use clustermesh_decisions::enrolment::machine;
+use clustermesh_decisions::removals::{plan_disconnect, plan_readmission, plan_refusal};
 use clustermesh_decisions::trust::{
-    Holder, Kind, Skip, Stage, holders, keys_of, keys_of_user, orders, plan_orders,
-    plan_revocation, revocation_key,
+    Holder, Kind, Skip, Stage, holders, keys_of, keys_of_user, orders, plan_revocation,
+    revocation_key,
 };
 use clustermesh_decisions::user_grants::plan_end_grants;
 use clustermesh_process::tls::Expiry;
@@ -26,6 +27,7 @@ use tracing::info;
 use super::records::{begin, commit, rotation};
 use super::{Trust, now_seconds, replica_name};
 use crate::auth::Caller;
+use crate::config::Origin;
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::LiveReader;
 
@@ -94,6 +96,7 @@ impl Trust {
             });
         let mut status = CaStatus {
             authorities: authorities.collect(),
+            revoked_users: orders.refused_users.iter().cloned().collect(),
             ..CaStatus::default()
         };
         if signer.is_some() {
@@ -317,7 +320,11 @@ impl trust_server::Trust for TrustService {
             name,
             serial,
             undo,
+            disconnects,
         } = request.into_inner();
+        if name.trim().is_empty() {
+            return Err(Status::invalid_argument("the name is empty"));
+        }
         let kind = [Kind::Peer, Kind::User, Kind::Node]
             .into_iter()
             .find(|known| known.as_str() == kind);
@@ -341,13 +348,13 @@ impl trust_server::Trust for TrustService {
         let is_whole_user = kind == Kind::User && serial.is_empty();
         let refuses_user = is_whole_user && trust.is_on_kubernetes();
         if undo {
-            if !refuses_user || !trust.read(orders).refused_users.contains(&name) {
+            if !refuses_user || !trust.refuses_user(&name) {
                 return Err(failed(format!(
                     "{name} is no revoked user of Kubernetes; any other holder returns with a new certificate"
                 )));
             }
             commit(&self.planner.by(by), move |reader, _| {
-                plan_orders(reader, |orders| _ = orders.refused_users.remove(&name))
+                plan_readmission(reader, &name)
             })
             .await?;
             return Ok(Response::new(RevokeHolderResponse::default()));
@@ -398,6 +405,20 @@ impl trust_server::Trust for TrustService {
             "revoking certificates"
         );
         let (revoked, user, planner) = (serials.clone(), name.clone(), self.planner.by(by));
+        let config = trust.config();
+        let peer = config
+            .peers
+            .iter()
+            .find(|peer| is_peer && disconnects && peer.name == name);
+        let (holder, origin) = (name.clone(), peer.map(|peer| peer.origin.clone()));
+        if let Some(Origin::Secret(connection)) = origin {
+            commit(&planner, move |reader, _| {
+                plan_disconnect(reader, &holder, &connection)
+            })
+            .await?;
+        } else if refuses_user {
+            commit(&planner, move |reader, _| plan_refusal(reader, &holder)).await?;
+        }
         commit(&planner, move |reader, now_ms| {
             plan_revocation(reader, &revoked, |orders| {
                 orders.crls += &crls;

@@ -72,7 +72,7 @@ pub fn files(folder: &tempfile::TempDir, node: &str) -> TlsPaths {
 fn client_config(cluster: &Cluster, files: &TlsPaths) -> ClientConfig {
     ClientConfig {
         endpoints: vec![format!("https://{}", cluster.address())],
-        tls: Some(files.clone()),
+        tls: Some(files.clone().into()),
         server_name: None,
     }
 }
@@ -562,7 +562,7 @@ async fn the_program_is_there_to_fetch_and_nothing_else() {
     let cluster = cluster(&pki, 1).await;
     let address = cluster.server().enrolment_address().unwrap();
     let get = async |path: &str| {
-        let known = KnownAuthority::File(pki.dir.path().join("ca.crt"));
+        let known = KnownAuthority::Pem(pki.dir.path().join("ca.crt").into());
         let mut config = stranger_config(&known).unwrap();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let mut stream = shake_hands(address, config).await.unwrap();

@@ -159,7 +159,7 @@ impl Group {
             .collect();
         Client::new(&ClientConfig {
             endpoints,
-            tls: Some(self.operator.clone()),
+            tls: Some(self.operator.clone().into()),
             server_name: None,
         })
         .unwrap()

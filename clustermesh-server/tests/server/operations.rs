@@ -104,7 +104,7 @@ fn copy(from: &TlsPaths, to: &TlsPaths) {
 async fn connect(address: SocketAddr, tls: &TlsPaths) -> Result<Client, String> {
     let config = ClientConfig {
         endpoints: vec![format!("https://{address}")],
-        tls: Some(tls.clone()),
+        tls: Some(tls.clone().into()),
         server_name: None,
     };
     let client = Client::connect(&config)

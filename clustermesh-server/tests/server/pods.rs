@@ -133,6 +133,7 @@ async fn a_revoked_user_gets_no_certificate_although_rbac_allows_it() {
     user.mesh_status().await.unwrap();
     let revoke = |undo| {
         operator.revoke_holder(RevokeHolderRequest {
+            disconnects: false,
             kind: "user".to_owned(),
             name: "system:serviceaccount:mesh:reader".to_owned(),
             serial: String::new(),

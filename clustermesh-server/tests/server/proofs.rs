@@ -21,7 +21,7 @@ use crate::support::{Cluster, Pki};
 pub fn asking(pki: &Pki, cluster: &Cluster, node: &str, proof: Proof) -> Enrolling {
     Enrolling {
         url: format!("https://{}", cluster.server().enrolment_address().unwrap()),
-        authority: KnownAuthority::File(pki.dir.path().join("ca.crt")),
+        authority: KnownAuthority::Pem(pki.dir.path().join("ca.crt").into()),
         node: node.to_owned(),
         proof,
     }

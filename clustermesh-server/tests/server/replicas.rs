@@ -358,7 +358,7 @@ async fn a_replica_with_all_agents_sends_some_to_the_next_one() {
         let name = format!("w{number}");
         let config = ClientConfig {
             endpoints: endpoints.clone(),
-            tls: Some(pki.issue("node", "c1", &name)),
+            tls: Some(pki.issue("node", "c1", &name).into()),
             server_name: None,
         };
         let mut hello = hello(&name, "one", &format!("192.0.2.{number}"));

@@ -247,7 +247,7 @@ async fn only_a_founder_answers_strangers_and_guessers_wait() {
     let text = hub.token(terms("c2")).await;
     let token: MeshToken = text.parse().unwrap();
     let knock = async |site: &Site, entry_point: &str| {
-        let ca = KnownAuthority::File(site.pki.dir.path().join("ca.crt"));
+        let ca = KnownAuthority::Pem(site.pki.dir.path().join("ca.crt").into());
         admission(
             entry_point,
             &member_name("c2", &site.cluster.name),

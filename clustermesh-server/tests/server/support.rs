@@ -338,7 +338,7 @@ impl Gate {
 pub fn client(address: SocketAddr, tls: TlsPaths) -> Client {
     Client::new(&ClientConfig {
         endpoints: vec![format!("https://{address}")],
-        tls: Some(tls),
+        tls: Some(tls.into()),
         server_name: None,
     })
     .unwrap()

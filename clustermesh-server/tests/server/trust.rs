@@ -194,7 +194,7 @@ async fn a_forced_rotation_ends_tokens_and_the_return_of_absent_machines() {
     let (operator, mut follower) = (cluster.client(admin.clone()), Follower::new(admin));
     let made = token(&operator, 3).await;
     let join = async |node: &str, proof: Proof| {
-        let authority = KnownAuthority::File(ca.clone());
+        let authority = KnownAuthority::Pem((&ca).into());
         enrol(
             &Enrolling {
                 authority,

@@ -267,7 +267,7 @@ impl Running {
             let files = settings.tls.clone();
             let config = ClientConfig {
                 endpoints: urls.to_vec(),
-                tls: files.map(|[ca, cert, key]| TlsPaths { ca, cert, key }),
+                tls: files.map(|[ca, cert, key]| TlsPaths { ca, cert, key }.into()),
                 server_name: settings.server_name.clone(),
             };
             let key = (urls.to_vec(), is_entry_point);

@@ -338,11 +338,14 @@ impl Group {
         let (cert, key) = self.pki.operator();
         let config = ClientConfig {
             endpoints: vec![member.endpoint()],
-            tls: Some(TlsPaths {
-                ca: self.pki.authority(),
-                cert,
-                key,
-            }),
+            tls: Some(
+                TlsPaths {
+                    ca: self.pki.authority(),
+                    cert,
+                    key,
+                }
+                .into(),
+            ),
             server_name: None,
         };
         Client::connect(&config)

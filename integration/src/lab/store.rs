@@ -66,11 +66,14 @@ impl Cluster {
         let folder = self.pki()?.join(self.name());
         Ok(ClientConfig {
             endpoints,
-            tls: Some(TlsPaths {
-                ca: self.pki()?.join("ca.crt"),
-                cert: folder.join(format!("{certificate}.crt")),
-                key: folder.join(format!("{certificate}.key")),
-            }),
+            tls: Some(
+                TlsPaths {
+                    ca: self.pki()?.join("ca.crt"),
+                    cert: folder.join(format!("{certificate}.crt")),
+                    key: folder.join(format!("{certificate}.key")),
+                }
+                .into(),
+            ),
             server_name: None,
         })
     }
@@ -82,7 +85,7 @@ impl Cluster {
             netns: netns_path(self.router_netns()),
             config: ClientConfig {
                 endpoints: self.endpoints(),
-                tls: Some(files),
+                tls: Some(files.into()),
                 server_name: None,
             },
         }
@@ -112,7 +115,7 @@ impl Cluster {
         let mut config = caller.client_config(self.endpoints(), certificate)?;
         config.server_name = Some(member_name(claimed, self.name()));
         if let Some(files) = &mut config.tls {
-            files.ca = self.pki()?.join("ca.crt");
+            files.ca = self.pki()?.join("ca.crt").into();
         }
         let netns = netns_path(self.router_netns());
         Ok(Store { netns, config })

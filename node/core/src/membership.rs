@@ -4,7 +4,6 @@
 //! switches only to a list in which a server has answered, so neither an outage nor an unreachable announcement costs it anything.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
 
 use clustermesh_api::Endpoint;
 use clustermesh_api::facts::Membership;
@@ -87,18 +86,9 @@ impl Learnt {
         all.into_iter().collect()
     }
 
-    /// The URLs that a server would have on these nodes.
+    /// The ports that a server would have on any node.
     #[must_use]
-    pub fn candidates_on(&self, nodes: &[IpAddr]) -> Vec<String> {
-        let mut urls = Vec::new();
-        for port in self.ports() {
-            let url = |node: &IpAddr| format!("https://{}", SocketAddr::new(*node, port));
-            urls.extend(nodes.iter().map(url));
-        }
-        urls
-    }
-
-    fn ports(&self) -> BTreeSet<u16> {
+    pub fn ports(&self) -> BTreeSet<u16> {
         let urls = self.seeds.iter().chain(&self.replicas);
         urls.filter_map(|url| Some(Endpoint::of_url(url)?.port))
             .collect()
@@ -207,8 +197,8 @@ mod tests {
     #[test]
     fn a_server_on_another_node_keeps_its_ports() {
         let learnt = member("r1", "r1");
-        let found = learnt.candidates_on(&["2001:db8::1".parse().unwrap()]);
-        assert_eq!(found, urls("[2001:db8::1]"));
+        assert_eq!(learnt.ports(), [2379].into());
+        let found = urls("[2001:db8::1]");
         let expected = ["https://name:2381", "https://[2001:db8::1]:2381"];
         assert_eq!(learnt.enrolment_urls(&found), expected);
     }

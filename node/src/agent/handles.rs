@@ -87,7 +87,7 @@ impl Handles {
         let maps = datapath.maps().clone();
         let datapath = Arc::new(Mutex::new(datapath));
         registry.register_collector(Box::new(DatapathCounters(maps.clone())));
-        registry.register_collector(Box::new(CertificateEnds::new(config.client().tls)));
+        registry.register_collector(Box::new(CertificateEnds::new(config.tls_files())));
         let endpoints = Arc::new(Endpoints::open(
             Arc::clone(&files),
             maps.clone(),

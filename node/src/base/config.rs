@@ -599,13 +599,19 @@ impl Config {
     pub fn client(&self) -> ClientConfig {
         ClientConfig {
             endpoints: self.server.endpoints.clone(),
-            tls: self.server.tls.as_ref().map(|tls| TlsPaths {
-                ca: tls.ca.clone(),
-                cert: tls.cert.clone(),
-                key: tls.key.clone(),
-            }),
+            tls: self.tls_files().map(Into::into),
             server_name: self.server.server_name.clone(),
         }
+    }
+
+    /// Returns the files of this node's certificate.
+    #[must_use]
+    pub fn tls_files(&self) -> Option<TlsPaths> {
+        self.server.tls.as_ref().map(|tls| TlsPaths {
+            ca: tls.ca.clone(),
+            cert: tls.cert.clone(),
+            key: tls.key.clone(),
+        })
     }
 
     /// Returns the place of the kernel state and the way in which programs are attached.

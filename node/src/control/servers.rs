@@ -8,6 +8,7 @@ use std::io;
 use std::time::Duration;
 
 use clustermesh_client::enrolment::Servers;
+use clustermesh_client::locator::Leads;
 use clustermesh_client::{Client, ClientConfig};
 use clustermesh_node_core::membership::Learnt;
 use clustermesh_process::files::{PRIVATE, install};
@@ -190,8 +191,13 @@ impl Follower {
                 answering = probe(&node.config, &referral::ask(node, &mut last).await).await;
             }
             if answering.is_empty() && node.config.machine.is_some() {
-                let urls = self.learnt.candidates_on(&self.callers.take());
-                answering = probe(&node.config, &urls).await;
+                let leads = Leads {
+                    hosts: self.callers.take(),
+                    ..Leads::default()
+                };
+                answering = Search::default()
+                    .follow(&node.config, &self.learnt, leads)
+                    .await;
             }
             let result = if answering.is_empty() {
                 "none"

@@ -60,7 +60,7 @@ impl Feature for EgressFeature {
             is_fast: self.may_be_fast(),
             hook: self.config.hook.clone(),
             sync_port: self.config.copies_port,
-            tls: self.node.config.client().tls,
+            tls: self.node.config.tls_files(),
         };
         let this = || Arc::clone(&self);
         let (maps, metrics) = (self.node.maps.clone(), self.gateway_metrics.clone());

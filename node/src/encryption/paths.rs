@@ -461,7 +461,7 @@ impl Task {
             is_entry_point,
             server_name: client.server_name,
             proxy: config.server.proxy(),
-            tls: client.tls.map(|tls| [tls.ca, tls.cert, tls.key]),
+            tls: config.tls_files().map(|tls| [tls.ca, tls.cert, tls.key]),
             interfaces: DEVICE_NAMES.map(str::to_owned).into(),
             ports: [port, port.saturating_add(1)],
             mark: WIREGUARD_MARK,

@@ -16,7 +16,7 @@ pub use metrics::RelayMetrics;
 /// Starts to relay for others, if the configuration says so.
 pub fn start(node: &Node, metrics: &RelayMetrics, drain: &Drain) -> anyhow::Result<()> {
     if let (Some(address), Some(certificates)) =
-        (node.config.relay.listen(), node.config.client().tls)
+        (node.config.relay.listen(), node.config.tls_files())
     {
         let tls = ServerTls::load(certificates).context("relay.listen")?;
         let served = server::serve(address, tls, node.clone(), metrics.clone(), drain.clone());

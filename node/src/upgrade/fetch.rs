@@ -28,7 +28,7 @@ pub(super) async fn verified(config: &Config, url: &str, sha256: &str) -> anyhow
     let is_hash = sha256.len() == 64 && sha256.bytes().all(|byte| byte.is_ascii_hexdigit());
     ensure!(is_hash, "the server's order has no SHA-256");
     ensure!(!url.is_empty(), "the servers have no enrolment.url");
-    let ca = config.client().tls.context("server.tls is not set")?.ca;
+    let ca = config.tls_files().context("server.tls is not set")?.ca;
     let path = store::path_of(sha256);
     let attempts = async {
         let mut attempt = 1;

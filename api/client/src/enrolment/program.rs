@@ -8,7 +8,7 @@ use std::pin::Pin;
 
 use clustermesh_process::KnownAuthority;
 use clustermesh_rpc::v1::enrol_request::Proof;
-use ring::digest::{Context, SHA256};
+use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -28,13 +28,13 @@ const CHUNK_BYTES: u64 = 64 << 10;
 /// It cannot be read.
 pub fn sha256(file: &File) -> io::Result<String> {
     // This library is fast on processors without instructions for SHA-256, too.
-    let mut hasher = Context::new(&SHA256);
+    let mut hasher = Sha256::new();
     let mut chunk = Vec::new();
     while file.take(CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
         hasher.update(&chunk);
         chunk.clear();
     }
-    Ok(hex::encode(hasher.finish()))
+    Ok(hex::encode(hasher.finalize()))
 }
 
 /// Writes the agent for this processor to the file `to`, durably. `url` is an enrolment port, for which the CA in `ca` vouches.
@@ -44,7 +44,7 @@ pub fn sha256(file: &File) -> io::Result<String> {
 pub async fn download(url: &str, ca: &Path, to: &Path) -> Result<(), EnrolError> {
     let asking = Enrolling {
         url: url.to_owned(),
-        authority: KnownAuthority::File(ca.to_owned()),
+        authority: KnownAuthority::Pem(ca.into()),
         node: String::new(),
         proof: Proof::KnownKey(true),
     };

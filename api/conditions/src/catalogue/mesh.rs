@@ -148,7 +148,7 @@ kinds! {
     STORE_ALARM = "store-alarm", Critical, check "alarms",
     remedy "`clustermesh alarm list` says what to do";
 
-    /// Background work of the replica that answers keeps failing. The cause says what it does without.
+    /// Background work of a replica keeps failing. The cause says what it does without.
     SERVER_TASK_FAILS = "server-task-fails", Warning, check "server", grace 15,
     remedy "correct the file, port or setting that the cause names; the server's log says when it began";
 

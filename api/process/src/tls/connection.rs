@@ -4,7 +4,6 @@
 
 use std::fmt::Debug;
 use std::io::{self, IoSlice};
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -20,7 +19,7 @@ use tracing::info;
 
 use super::read_ahead::ReadAhead;
 use super::revoked::Revoked;
-use super::{ClientTls, Reloading, ServerTls, TlsPaths, client_verifier};
+use super::{ClientTls, Reloading, ServerTls, TlsMaterial, client_verifier};
 use crate::CertificateSubject;
 use crate::generation::{Certified, Superseded};
 use crate::tick::coming_tick;
@@ -33,8 +32,7 @@ const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The source of the current revocation lists, for either side.
 trait Lists: Debug + Send + Sync {
     fn latest(&self) -> Arc<Revoked>;
-    fn paths(&self) -> &TlsPaths;
-    fn ca_file(&self) -> &Path;
+    fn paths(&self) -> &TlsMaterial;
 }
 
 impl<T: Send + Sync> Lists for Reloading<T> {
@@ -42,12 +40,8 @@ impl<T: Send + Sync> Lists for Reloading<T> {
         self.revoked(BUSY_CHECK_INTERVAL)
     }
 
-    fn paths(&self) -> &TlsPaths {
+    fn paths(&self) -> &TlsMaterial {
         &self.paths
-    }
-
-    fn ca_file(&self) -> &Path {
-        &self.paths.ca
     }
 }
 
@@ -142,7 +136,7 @@ impl<S> TlsConnection<S> {
     pub fn fenced(mut self) -> io::Result<Self> {
         let leaf = self.peer_certificate();
         self.generation = leaf
-            .and_then(|leaf| Certified::of(self.lists.ca_file(), leaf))
+            .and_then(|leaf| Certified::of(self.lists.paths().ca.place(), leaf))
             .map(Box::new);
         self.check();
         self.status().map(|()| self)

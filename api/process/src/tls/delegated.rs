@@ -13,7 +13,8 @@ use tokio_rustls::TlsAcceptor;
 use super::read_ahead::ReadAhead;
 use super::revoked::{self, Revoked};
 use super::{
-    ClientTls, Reloading, ServerTls, TlsConnection, TlsError, TlsPaths, client_verifier, key_only,
+    ClientTls, Reloading, ServerTls, TlsConnection, TlsError, TlsMaterial, client_verifier,
+    key_only,
 };
 
 /// A delegate offers this ALPN protocol beside `h2`.
@@ -30,7 +31,7 @@ impl ServerTls {
     /// As [`ServerTls::load`].
     pub fn for_delegates(&self) -> Result<DelegateTls, TlsError> {
         let paths = self.0.paths.clone();
-        let loaded = Reloading::load(paths, server_config, Box::new(|_: &TlsPaths| Ok(())))?;
+        let loaded = Reloading::load(paths, server_config, Box::new(|_: &TlsMaterial| Ok(())))?;
         Ok(DelegateTls(Arc::new(loaded)))
     }
 }
@@ -56,19 +57,23 @@ impl ClientTls {
     ///
     /// # Errors
     /// As [`ClientTls::load`].
-    pub fn load_delegate(paths: TlsPaths) -> Result<Self, TlsError> {
-        let loaded = Reloading::load(paths, client_config, Box::new(|_: &TlsPaths| Ok(())))?;
+    pub fn load_delegate(paths: impl Into<TlsMaterial>) -> Result<Self, TlsError> {
+        let loaded = Reloading::load(
+            paths.into(),
+            client_config,
+            Box::new(|_: &TlsMaterial| Ok(())),
+        )?;
         Ok(Self(Arc::new(loaded)))
     }
 }
 
-fn client_config(paths: &TlsPaths) -> Result<ClientConfig, TlsError> {
+fn client_config(paths: &TlsMaterial) -> Result<ClientConfig, TlsError> {
     let mut config = super::client_config(paths)?;
     config.alpn_protocols.push(DELEGATE_ALPN.to_vec());
     Ok(config)
 }
 
-fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
+fn server_config(paths: &TlsMaterial) -> Result<ServerConfig, TlsError> {
     let usual = revoked::of_clients(client_verifier(paths)?, Revoked::read(&paths.ca)?);
     key_only::server_config(paths, Some(usual))
 }

@@ -8,11 +8,11 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-use super::{TlsError, TlsPaths, server_config_with};
+use super::{TlsError, TlsMaterial, server_config_with};
 
 /// With `rest`, a chain that passes this verifier must follow the first certificate.
 pub(super) fn server_config(
-    paths: &TlsPaths,
+    paths: &TlsMaterial,
     rest: Option<Arc<dyn ClientCertVerifier>>,
 ) -> Result<ServerConfig, TlsError> {
     let algorithms = super::crypto_provider().signature_verification_algorithms;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rustls::{ClientConfig, ServerConfig};
 
-use super::{ClientTls, Reloading, ServerTls, TlsError, TlsPaths, key_only};
+use super::{ClientTls, Reloading, ServerTls, TlsError, TlsMaterial, key_only};
 
 /// Such a client offers this ALPN protocol beside `h2`. It is never selected.
 pub const LAPSED_ALPN: &[u8] = b"clustermesh-lapsed";
@@ -17,8 +17,12 @@ impl ServerTls {
     ///
     /// # Errors
     /// As [`ServerTls::load`].
-    pub fn load_for_lapsed(paths: TlsPaths) -> Result<Self, TlsError> {
-        let loaded = Reloading::load(paths, server_config, Box::new(|_: &TlsPaths| Ok(())))?;
+    pub fn load_for_lapsed(paths: impl Into<TlsMaterial>) -> Result<Self, TlsError> {
+        let loaded = Reloading::load(
+            paths.into(),
+            server_config,
+            Box::new(|_: &TlsMaterial| Ok(())),
+        )?;
         Ok(Self(Arc::new(loaded)))
     }
 }
@@ -28,19 +32,23 @@ impl ClientTls {
     ///
     /// # Errors
     /// As [`ClientTls::load`].
-    pub fn load_lapsed(paths: TlsPaths) -> Result<Self, TlsError> {
-        let loaded = Reloading::load(paths, client_config, Box::new(|_: &TlsPaths| Ok(())))?;
+    pub fn load_lapsed(paths: impl Into<TlsMaterial>) -> Result<Self, TlsError> {
+        let loaded = Reloading::load(
+            paths.into(),
+            client_config,
+            Box::new(|_: &TlsMaterial| Ok(())),
+        )?;
         Ok(Self(Arc::new(loaded)))
     }
 }
 
-fn client_config(paths: &TlsPaths) -> Result<ClientConfig, TlsError> {
+fn client_config(paths: &TlsMaterial) -> Result<ClientConfig, TlsError> {
     let mut config = super::client_config(paths)?;
     config.alpn_protocols.push(LAPSED_ALPN.to_vec());
     Ok(config)
 }
 
-fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
+fn server_config(paths: &TlsMaterial) -> Result<ServerConfig, TlsError> {
     let mut config = key_only::server_config(paths, None)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)

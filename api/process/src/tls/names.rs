@@ -5,13 +5,14 @@ use std::net::IpAddr;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{TlsError, TlsPaths, chain, file};
+use super::{TlsError, TlsMaterial, chain, file};
 
 /// The first name or address of a certificate that other machines can use; `None` if there is none.
 ///
 /// # Errors
 /// The certificate cannot be read.
-pub fn public_name(paths: &TlsPaths) -> Result<Option<String>, TlsError> {
+pub fn public_name(paths: impl Into<TlsMaterial>) -> Result<Option<String>, TlsError> {
+    let paths = &paths.into();
     let chain = chain(&paths.cert)?;
     let leaf = chain.first().map(AsRef::as_ref).unwrap_or_default();
     let (_, leaf) = X509Certificate::from_der(leaf)
@@ -47,6 +48,7 @@ mod tests {
     use rcgen::{CertificateParams, KeyPair};
 
     use super::*;
+    use crate::TlsPaths;
 
     #[test]
     fn names_of_this_machine_alone_and_wildcards_lead_nobody_here() {

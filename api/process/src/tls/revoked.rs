@@ -2,19 +2,17 @@
 //! authorities' certificates. Whoever may write that file decides who is trusted, so nobody checks the lists' signatures.
 
 use std::collections::HashSet;
-use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
-use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use x509_parser::extensions::{ParsedExtension, X509Extension};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::revocation_list::CertificateRevocationList;
 
-use super::{ServerVerifier, TlsError, file, pem};
+use super::{Pem, ServerVerifier, TlsError, blocks, file};
 
 /// Most revoked certificates in one file.
 const REVOKED_MAX: usize = 100_000;
@@ -35,12 +33,10 @@ struct List {
 }
 
 impl Revoked {
-    pub(super) fn read(path: &Path) -> Result<Self, TlsError> {
-        let unreadable = |error| pem("CA file", path, error);
+    pub(super) fn read(path: &Pem) -> Result<Self, TlsError> {
         let mut lists = Vec::new();
         let mut count = 0;
-        for list in CertificateRevocationListDer::pem_file_iter(path).map_err(unreadable)? {
-            let der = list.map_err(unreadable)?;
+        for der in blocks::<CertificateRevocationListDer<'_>>("CA file", path)? {
             let (_, list) = CertificateRevocationList::from_der(&der)
                 .map_err(|error| file("CA file", path, error))?;
             let serials = list.iter_revoked_certificates();

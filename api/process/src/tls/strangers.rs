@@ -16,8 +16,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use sha2::{Digest, Sha256};
 
 use super::{
-    Reloading, ServerTls, ServerVerifier, TlsError, TlsPaths, certificates, chain, crypto_provider,
-    is_issued_by, key, material, roots,
+    Pem, Reloading, ServerTls, ServerVerifier, TlsError, TlsMaterial, certificates, chain,
+    crypto_provider, is_issued_by, key, material, roots,
 };
 
 /// The server's authority, as far as a client without a certificate knows it.
@@ -25,8 +25,8 @@ use super::{
 pub enum KnownAuthority {
     /// SHA-256 of the authority's certificate in DER. The server sends the certificate itself.
     Sha256([u8; 32]),
-    /// PEM file with the authority's certificate.
-    File(std::path::PathBuf),
+    /// The authority's certificate.
+    Pem(Pem),
     /// SHA-256 of the server's own public key, as [`key_sha256`] computes it. Names and dates then do not matter.
     Key([u8; 32]),
 }
@@ -36,8 +36,12 @@ impl ServerTls {
     ///
     /// # Errors
     /// As [`ServerTls::load`], and when no authority in `ca` has issued the certificate.
-    pub fn load_for_strangers(paths: TlsPaths) -> Result<Self, TlsError> {
-        let loaded = Reloading::load(paths, server_config, Box::new(|_: &TlsPaths| Ok(())))?;
+    pub fn load_for_strangers(paths: impl Into<TlsMaterial>) -> Result<Self, TlsError> {
+        let loaded = Reloading::load(
+            paths.into(),
+            server_config,
+            Box::new(|_: &TlsMaterial| Ok(())),
+        )?;
         Ok(Self(Arc::new(loaded)))
     }
 }
@@ -46,7 +50,10 @@ impl ServerTls {
 ///
 /// # Errors
 /// A file cannot be read, or no authority in `paths.ca` has issued the certificate.
-pub fn issuing_authority(paths: &TlsPaths) -> Result<CertificateDer<'static>, TlsError> {
+pub fn issuing_authority(
+    paths: impl Into<TlsMaterial>,
+) -> Result<CertificateDer<'static>, TlsError> {
+    let paths = &paths.into();
     let chain = chain(&paths.cert)?;
     let issuer = certificates("CA file", &paths.ca)?.into_iter().find(|ca| {
         let mut only = RootCertStore::empty();
@@ -55,8 +62,8 @@ pub fn issuing_authority(paths: &TlsPaths) -> Result<CertificateDer<'static>, Tl
     issuer.ok_or_else(|| {
         TlsError::NotFit(format!(
             "certificate {} was issued by no CA in {}, so that new machines could not trust it; add its CA there",
-            paths.cert.display(),
-            paths.ca.display()
+            paths.cert,
+            paths.ca
         ))
     })
 }
@@ -88,7 +95,7 @@ pub fn pinned_config(certificate: &str, key: &str) -> Result<ServerConfig, TlsEr
         .map_err(|_| unfit())
 }
 
-fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
+fn server_config(paths: &TlsMaterial) -> Result<ServerConfig, TlsError> {
     // Clients that know only the authority's hash need its certificate.
     let authority = issuing_authority(paths)?;
     let mut shown = chain(&paths.cert)?;
@@ -110,20 +117,12 @@ fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
 /// # Errors
 /// When the authority's file cannot be used.
 pub fn stranger_config(known: &KnownAuthority) -> Result<ClientConfig, TlsError> {
-    let none = TlsPaths {
-        ca: match known {
-            KnownAuthority::File(path) => path.clone(),
-            KnownAuthority::Sha256(_) | KnownAuthority::Key(_) => Path::new("").to_owned(),
-        },
-        cert: Path::new("").to_owned(),
-        key: Path::new("").to_owned(),
-    };
     let builder = ClientConfig::builder_with_provider(crypto_provider().clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|source| material(&none, source))?;
+        .map_err(|error| TlsError::NotFit(error.to_string()))?;
     let is_of_key = matches!(known, KnownAuthority::Key(_));
     let builder = match known {
-        KnownAuthority::File(path) => builder
+        KnownAuthority::Pem(path) => builder
             .dangerous()
             .with_custom_certificate_verifier(ServerVerifier::new(roots(path)?)),
         KnownAuthority::Sha256(sha256) | KnownAuthority::Key(sha256) => builder
@@ -151,21 +150,17 @@ pub fn stranger_config(known: &KnownAuthority) -> Result<ClientConfig, TlsError>
 /// The file cannot be read, or has no usable authority.
 pub fn outside_config(authorities: &Path) -> Result<ClientConfig, TlsError> {
     let mut known = RootCertStore::empty();
-    let (usable, _) = known.add_parsable_certificates(certificates("CA file", authorities)?);
+    let (usable, _) =
+        known.add_parsable_certificates(certificates("CA file", &authorities.into())?);
     if usable == 0 {
         return Err(TlsError::NotFit(format!(
             "{}: no certificate in it is a CA's",
             authorities.display()
         )));
     }
-    let paths = TlsPaths {
-        ca: authorities.to_owned(),
-        cert: Path::new("").to_owned(),
-        key: Path::new("").to_owned(),
-    };
     let mut config = ClientConfig::builder_with_provider(crypto_provider().clone())
         .with_safe_default_protocol_versions()
-        .map_err(|source| material(&paths, source))?
+        .map_err(|error| TlsError::NotFit(error.to_string()))?
         .with_root_certificates(known)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -241,6 +236,7 @@ mod tests {
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
     use super::*;
+    use crate::TlsPaths;
 
     /// An authority and a server's certificate by it, as files; the authority's hash.
     fn issue(folder: &Path, name: &str) -> (TlsPaths, [u8; 32]) {
@@ -281,7 +277,7 @@ mod tests {
         let (paths, sha256) = issue(folder.path(), "ours");
         let (_, other) = issue(folder.path(), "other");
         let tls = ServerTls::load_for_strangers(paths.clone()).unwrap();
-        let own = key_sha256(&chain(&paths.cert).unwrap()[0]).unwrap();
+        let own = key_sha256(&chain(&(&paths.cert).into()).unwrap()[0]).unwrap();
         for (known, name, trusted) in [
             (KnownAuthority::Key(own), "another.test", true),
             (KnownAuthority::Key(sha256), "server.test", false),
@@ -289,9 +285,9 @@ mod tests {
             (KnownAuthority::Sha256(sha256), "server.test", true),
             (KnownAuthority::Sha256(sha256), "another.test", false),
             (KnownAuthority::Sha256(other), "server.test", false),
-            (KnownAuthority::File(paths.ca), "server.test", true),
+            (KnownAuthority::Pem(paths.ca.into()), "server.test", true),
             (
-                KnownAuthority::File(folder.path().join("other.ca")),
+                KnownAuthority::Pem(folder.path().join("other.ca").into()),
                 "server.test",
                 false,
             ),

@@ -1,3 +1,5 @@
+use std::path::Path;
+
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, IsCa, Issuer,
     KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber,
@@ -40,9 +42,9 @@ fn write(dir: &Path, authority: &Authority) -> TlsPaths {
 
 fn loaded(paths: &TlsPaths) -> Reloading<ServerConfig> {
     Reloading::load(
-        paths.clone(),
+        paths.clone().into(),
         server_config,
-        Box::new(|_: &TlsPaths| Ok(())),
+        Box::new(|_: &TlsMaterial| Ok(())),
     )
     .unwrap()
 }
@@ -71,7 +73,7 @@ async fn both_sides_meet_over_mutual_tls_and_strangers_do_not() {
 
 /// Adds a list with this certificate to a CA file.
 fn revoke(authority: &Authority, certificate: &Path, ca: &Path) {
-    let chain = chain(certificate).unwrap();
+    let chain = chain(&certificate.into()).unwrap();
     let (_, leaf) = X509Certificate::from_der(&chain[0]).unwrap();
     let now = SystemTime::now();
     let list = CertificateRevocationListParams {
@@ -216,11 +218,11 @@ fn a_certificate_that_does_not_fit_does_not_replace_one_that_does() {
     let dir = tempfile::tempdir().unwrap();
     let authority = authority();
     let paths = write(dir.path(), &authority);
-    let fits = |paths: &TlsPaths| match paths.cert.with_extension("no").exists() {
+    let fits = |paths: &TlsMaterial| match paths.cert.place().with_extension("no").exists() {
         true => Err("cert.pem is a node's".to_owned()),
         false => Ok(()),
     };
-    let tls = Reloading::load(paths.clone(), server_config, Box::new(fits)).unwrap();
+    let tls = Reloading::load(paths.clone().into(), server_config, Box::new(fits)).unwrap();
     let first = tls.current(Duration::ZERO);
     std::fs::write(paths.cert.with_extension("no"), "").unwrap();
     write(dir.path(), &authority);
@@ -290,7 +292,7 @@ fn the_end_of_a_certificate_is_known_before_it_comes() {
     let error = check_valid_now(&paths).unwrap_err().to_string();
     assert!(error.contains("2020"), "{error}");
 
-    let validity = Validity::of(&paths.cert).unwrap();
+    let validity = Validity::of(&(&paths.cert).into()).unwrap();
     let end = std::time::UNIX_EPOCH + Duration::from_secs(1_577_836_800);
     let days = |days: u64| Duration::from_secs(days * 86_400);
     assert_eq!(validity.days_left(end - days(31)), None);
@@ -317,9 +319,9 @@ fn a_ca_that_expires_before_the_certificate_decides_the_expiry() {
         issuer: Issuer::new(params, key),
     };
     let dir = tempfile::tempdir().unwrap();
-    let expiry = Expiry::of(&write(dir.path(), &ending), now).unwrap();
+    let expiry = Expiry::of(write(dir.path(), &ending), now).unwrap();
     assert!(expiry.is_near && expiry.authority.is_some(), "{expiry:?}");
-    let expiry = Expiry::of(&write(dir.path(), &authority()), now).unwrap();
+    let expiry = Expiry::of(write(dir.path(), &authority()), now).unwrap();
     assert!(!expiry.is_near, "{expiry:?}");
 }
 

@@ -1,6 +1,5 @@
 //! Warns before certificates end, early enough to issue new ones.
 
-use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use prometheus_client::collector::Collector;
@@ -10,7 +9,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{TlsError, TlsPaths, certificates, chain, file, revoked};
+use super::{Pem, TlsError, TlsMaterial, certificates, chain, file, revoked};
 use crate::metrics;
 
 /// Warnings begin at most this long before a certificate ends.
@@ -25,7 +24,7 @@ pub(super) struct Validity {
 }
 
 impl Validity {
-    pub(super) fn of(path: &Path) -> Result<Self, TlsError> {
+    pub(super) fn of(path: &Pem) -> Result<Self, TlsError> {
         let chain = chain(path)?;
         let leaf = chain.first().map(AsRef::as_ref).unwrap_or_default();
         let (_, leaf) = X509Certificate::from_der(leaf)
@@ -81,7 +80,8 @@ impl Expiry {
     ///
     /// # Errors
     /// A file cannot be read.
-    pub fn of(paths: &TlsPaths, now: SystemTime) -> Result<Self, TlsError> {
+    pub fn of(paths: impl Into<TlsMaterial>, now: SystemTime) -> Result<Self, TlsError> {
+        let paths = &paths.into();
         let files = [chain(&paths.cert)?, certificates("CA file", &paths.ca)?];
         let [shown, trusted] = files.each_ref().map(|list| {
             let parsed = list.iter().map(|der| X509Certificate::from_der(der));
@@ -134,13 +134,14 @@ fn unix_seconds(time: SystemTime) -> i64 {
 ///
 /// # Errors
 /// [`TlsError::NotValidNow`], or the file cannot be read.
-pub fn check_valid_now(paths: &TlsPaths) -> Result<(), TlsError> {
+pub fn check_valid_now(paths: impl Into<TlsMaterial>) -> Result<(), TlsError> {
+    let paths = &paths.into();
     let validity = Validity::of(&paths.cert)?;
     if validity.holds(SystemTime::now()) {
         return Ok(());
     }
     Err(TlsError::NotValidNow {
-        path: paths.cert.display().to_string(),
+        path: paths.cert.to_string(),
         not_before: validity.not_before.1,
         not_after: validity.not_after.1,
     })
@@ -156,12 +157,12 @@ metrics! {
 
 /// Metric with the end of each certificate file. The files are read at each request for metrics.
 #[derive(Debug)]
-pub struct CertificateEnds(Vec<TlsPaths>);
+pub struct CertificateEnds(Vec<TlsMaterial>);
 
 impl CertificateEnds {
     /// Covers the certificate files of `paths`.
-    pub fn new(paths: impl IntoIterator<Item = TlsPaths>) -> Self {
-        Self(paths.into_iter().collect())
+    pub fn new(paths: impl IntoIterator<Item: Into<TlsMaterial>>) -> Self {
+        Self(paths.into_iter().map(Into::into).collect())
     }
 }
 
@@ -173,7 +174,7 @@ impl Collector for CertificateEnds {
             if let Ok(validity) = Validity::of(&paths.cert) {
                 let chain = Expiry::of(paths, SystemTime::now());
                 let chain_end = chain.map_or(i64::MAX, |expiry| expiry.unix_seconds);
-                let label = vec![("file".to_owned(), paths.cert.display().to_string())];
+                let label = vec![("file".to_owned(), paths.cert.to_string())];
                 metrics
                     .end_seconds
                     .get_or_create(&label)

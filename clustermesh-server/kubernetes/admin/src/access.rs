@@ -148,7 +148,7 @@ impl Access {
         let url = |pod| format!("https://{pod}:{}", self.port);
         ClientConfig {
             endpoints: self.pods.iter().map(url).collect(),
-            tls: Some(self.issuer.files.clone()),
+            tls: Some((&self.issuer.files).into()),
             server_name: Some(SERVER_NAME.to_owned()),
         }
     }
@@ -280,7 +280,7 @@ impl Issuer {
         })?;
         let asking = Enrolling {
             url: format!("port {}", self.port),
-            authority: KnownAuthority::File(self.files.ca.clone()),
+            authority: KnownAuthority::Pem((&self.files.ca).into()),
             // The request needs a name, but the certificate gets that in the token.
             node: "cli".to_owned(),
             proof: Proof::ServiceAccountToken(token.to_owned()),

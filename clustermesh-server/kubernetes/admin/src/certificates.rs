@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow};
+use clustermesh_api::peer_secret::shared_ca_name;
 use clustermesh_ca::{Authority, Bundle, CA_LIFE, Certificate, DAY, Profile, Subject};
-use clustermesh_kubernetes_core::peers::{Peer, shared_ca_name};
 use clustermesh_process::tls::certified_key;
 use rcgen::KeyPair;
 use ring::hkdf;
@@ -91,19 +91,6 @@ pub fn continues(known: &str, present: &str) -> bool {
     known.authorities.iter().any(|ca| {
         present.trusts(&ca.key_id) || present.cross.iter().any(|next| next.is_signed_by(ca))
     })
-}
-
-/// Identifies the CA and the certificate with which a peer was connected, also after their renewal.
-#[must_use]
-pub fn origin(peer: &Peer) -> String {
-    let present = || {
-        Pair {
-            certificate: [peer.ca.as_str(), &peer.certificate].concat(),
-            key: String::new(),
-        }
-        .digest()
-    };
-    peer.renewed_from.clone().unwrap_or_else(present)
 }
 
 fn derive_key(ca: &Pair, generation: usize) -> Result<String> {

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clustermesh_api::names::check_cluster_name;
+use clustermesh_api::peer_secret::Peer;
 use clustermesh_api::reach::Via;
-use clustermesh_kubernetes_core::peers::{Clash, Facts, Peer, accepted, clashes, earlier_names};
+use clustermesh_kubernetes_core::peers::{Clash, Facts, accepted, clashes, earlier_names};
 use ipnetwork::IpNetwork;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Secret;

@@ -3,16 +3,14 @@
 //! That CA vouches only for peers. Nodes, servers and users have the cluster's own, whose key never leaves the cluster.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_api::peer_secret::{Peer, shared_ca_name};
 use clustermesh_ca::{Bundle, Certificate};
 use clustermesh_kubernetes_admin::certificates::{Pair, issue_by_shared_ca};
-use clustermesh_kubernetes_core::peers::{Peer, shared_ca_name};
 use clustermesh_process::clock::unix_seconds;
-use clustermesh_process::files::install;
-use clustermesh_process::{ServerTls, TlsPaths};
+use clustermesh_process::{ServerTls, TlsMaterial};
 use k8s_openapi::ByteString;
 
 /// After a renewal of the CA, this cluster shows its old certificate so long. The chart has all clusters learn of it within a day.
@@ -37,7 +35,6 @@ impl Credentials {
         cluster: &str,
         own_ca: &str,
         known: &BTreeMap<String, Peer>,
-        folder: &Path,
     ) -> Result<Self> {
         let text = |key: &str| {
             let bytes = secret.get(key).with_context(|| {
@@ -59,7 +56,7 @@ impl Credentials {
         );
         let checked = |certificate: String, key: String| {
             let (ca, own) = (ca.clone(), Pair { certificate, key });
-            Self { ca, own }.checked(cluster, folder)
+            Self { ca, own }.checked(cluster)
         };
         if !secret.contains_key("ca.key") {
             let given = checked(text("tls.crt")?, text("tls.key")?)?;
@@ -67,7 +64,7 @@ impl Credentials {
             let bridged =
                 held.and_then(|held| given.bridging(held, unix_seconds(SystemTime::now())));
             return Ok(bridged
-                .and_then(|bridged| bridged.checked(cluster, folder).ok())
+                .and_then(|bridged| bridged.checked(cluster).ok())
                 .unwrap_or(given));
         }
         // A new certificate at each look would rewrite every peer.
@@ -120,17 +117,9 @@ impl Credentials {
     }
 
     /// Checks them as the peers will.
-    fn checked(self, cluster: &str, folder: &Path) -> Result<Self> {
-        let file = |name: &str, text: &str| {
-            let path = folder.join("shared").join(name);
-            install(&path, text.as_bytes(), 0o600).map(|()| path)
-        };
-        let paths = TlsPaths {
-            ca: file("ca.crt", &self.ca)?,
-            cert: file("tls.crt", &self.own.certificate)?,
-            key: file("tls.key", &self.own.key)?,
-        };
-        ServerTls::load(paths)?.check_name(&shared_ca_name(cluster))?;
+    fn checked(self, cluster: &str) -> Result<Self> {
+        let tls = TlsMaterial::of_texts(&self.ca, &self.own.certificate, &self.own.key);
+        ServerTls::load(tls)?.check_name(&shared_ca_name(cluster))?;
         Ok(self)
     }
 
@@ -157,8 +146,7 @@ mod tests {
         };
         let secret = entries.iter().map(entry).collect();
         let known = BTreeMap::from_iter(known.map(|peer| ("west".to_owned(), peer.clone())));
-        let folder = tempfile::tempdir().unwrap();
-        let read = Credentials::read(&secret, "east", &own.certificate, &known, folder.path())?;
+        let read = Credentials::read(&secret, "east", &own.certificate, &known)?;
         Ok(read.given_to(Peer {
             shared_ca: true,
             ..Peer::default()

@@ -8,12 +8,12 @@ use clustermesh_api::keys::{CACHE_PREFIX, Kind, SYNCED_PREFIX, prefix_end};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_kubernetes_admin::cluster::BACKOFF;
 use clustermesh_kubernetes_core::multicluster::plan::Records;
+use clustermesh_kubernetes_secrets::reconciler::clearing_when_stable;
 use clustermesh_process::step::{Purpose, Step};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::run::Change;
-use crate::faults::clearing_when_stable;
 use crate::store::Store;
 
 /// A watch that lasted so long was a good one.

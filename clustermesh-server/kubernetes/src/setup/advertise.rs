@@ -4,18 +4,16 @@ use anyhow::{Context as _, Result};
 use clustermesh_kubernetes_admin::cluster::{CONFIG, Said as _, authority};
 use clustermesh_kubernetes_admin::connect::advertised;
 use clustermesh_kubernetes_core::entry_point::SERVICE;
+use clustermesh_kubernetes_secrets::reconciler::{RESYNC_INTERVAL, Reconciler, of_objects};
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::{Api, Client};
 use toml::{Table, Value};
 
 use super::nodes::Nodes;
-use super::peers::{ADVERTISE, BASE};
-use super::pod_certificates::{
-    self, ENTRY_HOSTS, Keys, certified_hosts, enrolment_has, entry_hosts,
-};
+use super::pod_certificates::{self, ENTRY_HOSTS, Keys, certified_hosts, entry_hosts};
 use super::{ServerArgs, replace, settings};
-use crate::reconciler::{RESYNC_INTERVAL, Reconciler, of_files, of_objects};
 
+const ADVERTISE: &str = "advertise";
 const CERTIFIED_HOSTS_MAX: usize = 32;
 
 /// Does not end.
@@ -30,7 +28,6 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs, nodes: &Nodes) {
             Api::<Service>::namespaced(client.clone(), namespace),
             Some(SERVICE),
         ),
-        of_files(args.out.clone(), |name| name == "server.toml"),
         nodes.changes(|node| {
             let addresses = node.public_addresses.clone();
             (!addresses.is_empty()).then_some((addresses, node.server.is_some()))
@@ -73,28 +70,23 @@ async fn certify(client: &Client, args: &ServerArgs, certified: &mut Vec<String>
 }
 
 async fn reconcile(client: &Client, args: &ServerArgs) -> Result<()> {
-    let path = args.out.join("server.toml");
-    let server = settings(&path)?;
-    let has_no_peer = server
-        .get("peers")
-        .and_then(Value::as_array)
-        .is_none_or(Vec::is_empty);
-    // A founder needs its entry point's addresses before it has any peer.
-    let is_unused = has_no_peer
-        && !server.contains_key("listen_entry")
-        && !enrolment_has(&server, "entry_point");
+    let maps = Api::<ConfigMap>::namespaced(client.clone(), &args.namespace);
+    let Some(chart) = maps.get_opt(CONFIG).await.said()?.and_then(|map| map.data) else {
+        return Ok(());
+    };
     // The operator's own section wins.
-    if is_unused || settings(&args.out.join(BASE))?.contains_key(ADVERTISE) {
+    let given = chart
+        .get("server.toml")
+        .and_then(|text| text.parse::<Table>().ok());
+    if given.is_some_and(|given| given.contains_key(ADVERTISE)) {
         return Ok(());
     }
-    let maps = Api::<ConfigMap>::namespaced(client.clone(), &args.namespace);
-    let chart = maps.get(CONFIG).await.said()?.data.unwrap_or_default();
     let (endpoints, is_stable) = advertised(client, &args.namespace, &chart, args.port).await?;
     let section = Value::Table(Table::from_iter([
         ("endpoints".to_owned(), endpoints.into()),
         ("ephemeral".to_owned(), (!is_stable).into()),
     ]));
-    // The file's other writer runs in the same task, so nothing may be awaited from here on.
+    let path = args.out.join("server.toml");
     let mut table = settings(&path)?;
     if table.insert(ADVERTISE.to_owned(), section.clone()) != Some(section) {
         replace(&path, table.to_string().as_bytes(), 0o600)?;

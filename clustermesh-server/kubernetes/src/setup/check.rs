@@ -1,6 +1,5 @@
 //! Tries the chart's values before any pod is replaced. Server and agent judge their own settings, as made for an imaginary node.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,13 +11,12 @@ use clustermesh_kubernetes_admin::cluster::{
 };
 use clustermesh_kubernetes_admin::connections::values;
 use clustermesh_kubernetes_admin::settings::{NODE_CONFIG, apply_defaults, check_protection_kept};
-use clustermesh_kubernetes_core::peers::{Facts, Peer};
+use clustermesh_kubernetes_core::peers::Facts;
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 use toml::Table;
 
 use super::machines::AGENT_SETTINGS;
-use super::peers::add_peers;
 use super::record::{KEYS, Record, cidrs};
 use super::replicas::Start;
 use super::server::{Place, complete};
@@ -241,30 +239,7 @@ fn check_server(args: &ServerArgs) -> Result<()> {
         is_new: false,
         start: Start::Alone,
     };
-    let mut table = complete(args, place)?;
-    // The operator's additions to a peer count once it is connected.
-    let mut peers = BTreeMap::new();
-    for entry in table
-        .get("peers")
-        .and_then(toml::Value::as_array)
-        .into_iter()
-        .flatten()
-    {
-        let name = entry.get("name").and_then(toml::Value::as_str);
-        if let Some(name) =
-            name.filter(|name| *name != args.cluster && entry.get("endpoints").is_none())
-        {
-            let endpoints = vec![endpoint(ADDRESS, args.port)];
-            peers.insert(
-                name.to_owned(),
-                Peer {
-                    endpoints,
-                    ..Peer::default()
-                },
-            );
-        }
-    }
-    add_peers(args, &mut table, &peers)?;
+    let table = complete(args, place)?;
     check_probed(&table, "listen_admin", SERVER_METRICS_PORT)?;
     ask(SERVER, &table, &args.out)
 }

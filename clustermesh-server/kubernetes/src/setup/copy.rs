@@ -5,8 +5,10 @@ use std::io::Read;
 
 use anyhow::{Context as _, Result, bail};
 use clustermesh_api::Endpoint;
+use clustermesh_api::peer_secret::Peer;
 use clustermesh_api::roster::{Member, ROSTER_KEY, Relation, Roster};
-use clustermesh_client::{ClientConfig, TlsPaths, probe_servers, referral};
+use clustermesh_client::locator::{Leads, Locator};
+use clustermesh_client::{ClientConfig, TlsMaterial, probe_servers, referral};
 use clustermesh_decisions::peering::addresses::{self, PeerAddresses};
 use clustermesh_decisions::roster::Membership;
 use clustermesh_decisions::store_copy::layout::{
@@ -14,7 +16,7 @@ use clustermesh_decisions::store_copy::layout::{
 };
 use clustermesh_decisions::store_copy::{Records, call_address, copied_vms, merge};
 use clustermesh_kubernetes_admin::cluster::{self, Said as _};
-use clustermesh_kubernetes_core::peers::Peer;
+use clustermesh_process::Pem;
 use clustermesh_process::tls::member_name;
 use flate2::read::MultiGzDecoder;
 use futures_util::future::join_all;
@@ -26,7 +28,7 @@ use serde_json::json;
 use toml::Table;
 
 use super::enrolment::ACCOUNT_FOLDER;
-use super::{ServerArgs, peers, replace, section, snapshots};
+use super::{ServerArgs, seats, section, snapshots};
 
 /// Each may take a hundred sockets.
 const PEERS_AT_ONCE: usize = 8;
@@ -200,15 +202,7 @@ async fn find_original(
     records: &Records,
     is_vouched: bool,
 ) -> Result<Original> {
-    let config = ClientConfig {
-        endpoints: servers.to_vec(),
-        tls: Some(TlsPaths {
-            ca: args.out.join("ca.crt"),
-            cert: args.out.join("operator.crt"),
-            key: args.out.join("operator.key"),
-        }),
-        server_name: None,
-    };
+    let config = seats::client_config(args, "operator", servers.to_vec());
     if let Some(url) = probe_servers(&config, &args.cluster, servers).await?.pop() {
         return Ok(Original::Runs(format!("its server has answered at {url}")));
     }
@@ -221,10 +215,10 @@ async fn find_original(
     for batch in Vec::from_iter(peers).chunks(PEERS_AT_ONCE) {
         let mut asked = Vec::new();
         for (name, peer) in batch {
-            asked.push(reaches_original(args, name, peer, records));
+            asked.push(reaches_original(name, peer, records));
         }
         for ((name, _), reaches) in batch.iter().zip(join_all(asked).await) {
-            match reaches? {
+            match reaches {
                 Some(true) => return Ok(Original::Runs(format!("peer {name} has reached it"))),
                 Some(false) => has_witness = true,
                 None => {}
@@ -237,7 +231,7 @@ async fn find_original(
             asked.push(member_reaches_original(args, name, member));
         }
         for ((name, _), reaches) in batch.iter().zip(join_all(asked).await) {
-            match reaches? {
+            match reaches {
                 Some(true) => return Ok(Original::Runs(format!("member {name} has reached it"))),
                 Some(false) => has_witness = true,
                 None => {}
@@ -280,74 +274,46 @@ fn witnesses<'a>(roster: &'a Roster, own: &str) -> (Vec<(&'a str, &'a Member)>, 
 }
 
 /// `None` if the member does not answer.
-async fn member_reaches_original(
-    args: &ServerArgs,
-    name: &str,
-    member: &Member,
-) -> Result<Option<bool>> {
-    let folder = tempfile::tempdir_in(&args.out)?;
-    let tls = TlsPaths {
-        ca: folder.path().join("ca"),
-        cert: args.out.join("server.crt"),
-        key: args.out.join("server.key"),
+async fn member_reaches_original(args: &ServerArgs, name: &str, member: &Member) -> Option<bool> {
+    let tls = TlsMaterial {
+        ca: Pem::of_text(name, &member.bundle),
+        cert: args.out.join("server.crt").into(),
+        key: args.out.join("server.key").into(),
     };
-    replace(&tls.ca, member.bundle.as_bytes(), 0o600)?;
     let urls = member.entry_points.iter();
     let urls = urls.map(|address| format!("https://{address}")).collect();
-    Ok(ask(urls, &tls, Some(member_name(&args.cluster, name))).await)
+    ask(urls, &tls, Some(member_name(&args.cluster, name))).await
 }
 
-/// The URLs at which the restored server would look for a peer. The Secret of peers has only those of the day of `connect`.
-async fn candidates(name: &str, peer: &Peer, records: &Records) -> BTreeSet<String> {
+/// Searches the peer as the restored server would, because the Secret has only the addresses of the day of `connect`.
+/// `None` if the peer does not answer.
+async fn reaches_original(name: &str, peer: &Peer, records: &Records) -> Option<bool> {
     let mut urls = BTreeSet::from_iter(peer.endpoints.iter().cloned());
     let known = records.get(&addresses::key(name));
-    let Some(known) = known.and_then(|text| serde_json::from_str::<PeerAddresses>(text).ok())
-    else {
-        return urls;
-    };
-    let endpoints = known.endpoints();
-    if let Some(first) = endpoints.first()
-        && !peer.relay
-    {
-        let nodes = Vec::from_iter(known.nodes());
-        let port = Endpoint::parse(first).map(|endpoint| endpoint.port);
-        let mut asked = Vec::new();
-        for node in nodes {
-            urls.extend(port.iter().map(|port| cluster::endpoint(node, *port)));
-            asked.push(referral::ask(node));
-        }
-        for named in join_all(asked).await.into_iter().flatten() {
-            urls.extend(addresses::usable(first, &named));
-        }
+    if let Some(known) = known.and_then(|text| serde_json::from_str::<PeerAddresses>(text).ok()) {
+        let leads = Leads {
+            urls: [known.endpoints(), known.fallbacks()].concat(),
+            nodes: known.nodes().filter(|_| !peer.relay).collect(),
+            ports: known.port().into_iter().collect(),
+            asks_nodes: true,
+            ..Leads::default()
+        };
+        urls.extend(
+            Locator::default()
+                .candidates(leads, |named| known.usable(named))
+                .await,
+        );
     }
-    urls.extend(endpoints);
-    urls.extend(known.fallbacks());
-    urls
-}
-
-/// `None` if the peer does not answer.
-async fn reaches_original(
-    args: &ServerArgs,
-    name: &str,
-    peer: &Peer,
-    records: &Records,
-) -> Result<Option<bool>> {
-    let urls = candidates(name, peer, records).await;
-    let folder = tempfile::tempdir_in(&args.out)?;
-    let file = |name: &str, pem: &str| {
-        let path = folder.path().join(name);
-        replace(&path, pem.as_bytes(), 0o600).map(|()| path)
-    };
-    let tls = TlsPaths {
-        ca: file("ca", &peer.ca)?,
-        cert: file("crt", &peer.certificate)?,
-        key: file("key", &peer.key)?,
-    };
-    Ok(ask(urls, &tls, peers::expected_name(name, peer)).await)
+    let tls = TlsMaterial::of_texts(&peer.ca, &peer.certificate, &peer.key);
+    ask(urls, &tls, peer.expected_name(name)).await
 }
 
 /// Asks one cluster at all these URLs whether it reaches this one.
-async fn ask(urls: BTreeSet<String>, tls: &TlsPaths, server_name: Option<String>) -> Option<bool> {
+async fn ask(
+    urls: BTreeSet<String>,
+    tls: &TlsMaterial,
+    server_name: Option<String>,
+) -> Option<bool> {
     let mut asked = Vec::new();
     for url in urls {
         let config = ClientConfig {

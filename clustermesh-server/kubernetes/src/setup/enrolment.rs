@@ -208,7 +208,7 @@ impl Pod<'_> {
         let asking = urls.into_iter().map(|url| {
             let asking = Enrolling {
                 url,
-                authority: KnownAuthority::File(published.clone()),
+                authority: KnownAuthority::Pem((&published).into()),
                 node: self.node.to_owned(),
                 proof: Proof::ServiceAccountToken(token.trim().to_owned()),
             };

@@ -1,11 +1,15 @@
 //! Labels all nodes while the server relays for a peer, or may do so for members of its roster or for VMs, or the agents have `relay.servers`.
 //! The forwarder's DaemonSet selects that label, so it has no pods otherwise.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
 use clustermesh_api::etcd::rpc::WatchCreateRequest;
+use clustermesh_api::peer_secret::Peer;
 use clustermesh_api::roster::ROSTER_KEY;
+use clustermesh_client::trust::read;
+use clustermesh_kubernetes_secrets::reconciler::Reconciler;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_rpc::v1::roster_status::State;
 use kube::Client;
@@ -17,8 +21,8 @@ use super::machines::AGENT_SETTINGS;
 use super::nodes::{FORWARDER_LABEL, Nodes};
 use super::pod_certificates::enrolment_has;
 use super::seats::own_store;
+use super::server::PEERS_CACHE;
 use super::{ServerArgs, settings};
-use crate::reconciler::Reconciler;
 
 /// Only local files are read this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -91,7 +95,9 @@ fn is_wanted(args: &ServerArgs, is_member: Option<bool>) -> Result<Option<bool>>
         .get("relay")
         .and_then(|relay| relay.get("servers")?.as_table());
     let has_relays = relays.is_some_and(|relays| !relays.is_empty());
-    let is_configured = relays_vms || has_relays || has_relayed_peer(&server);
+    let stored: BTreeMap<String, Peer> = serde_json::from_str(&read(args.out.join(PEERS_CACHE))?)?;
+    let relays_peer = has_relayed_peer(&server) || stored.values().any(|peer| peer.relay);
+    let is_configured = relays_vms || has_relays || relays_peer;
     Ok(is_configured.then_some(true).or(is_member))
 }
 

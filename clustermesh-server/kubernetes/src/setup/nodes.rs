@@ -9,6 +9,7 @@ use clustermesh_kubernetes_admin::cluster::{
 };
 use clustermesh_kubernetes_core::group::Host;
 use clustermesh_kubernetes_core::placement::host;
+use clustermesh_kubernetes_secrets::reconciler::{Changes, events};
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
@@ -16,8 +17,6 @@ use kube::runtime::watcher::Event;
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use tokio::sync::watch;
-
-use crate::reconciler::{Changes, events};
 
 /// The forwarder's DaemonSet selects it.
 pub(super) const FORWARDER_LABEL: &str = "clustermesh.io/forwarder";

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
 use clustermesh_api::Endpoint;
+use clustermesh_api::peer_secret::server_name;
 use clustermesh_ca::{Profile, Subject};
 use clustermesh_kubernetes_admin::certificates::{Pair, issue_for_pod};
 use clustermesh_kubernetes_admin::cluster;
-use clustermesh_kubernetes_core::peers::server_name;
 use clustermesh_process::generation::Generation;
 use kube::Client;
 

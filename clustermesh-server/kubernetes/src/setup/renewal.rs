@@ -21,9 +21,7 @@ use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use super::enrolment::{RENEWED_AFTER, age};
-use super::{
-    NodeArgs, ServerArgs, UiArgs, node, peers, pods, seats, server, snapshots, spiffe, ui,
-};
+use super::{NodeArgs, ServerArgs, UiArgs, node, pods, seats, server, snapshots, ui};
 use crate::faults;
 
 /// Interval at which the certificate is checked.
@@ -90,8 +88,8 @@ async fn follow_nodes(client: &Client, args: &NodeArgs) {
     }
 }
 
-/// Keeps the server's certificate valid, and that of operators in its pod. Also takes snapshots of the data, and
-/// tells the server of changed peers and keys of SVIDs. Does not end.
+/// Keeps the server's certificate valid, and that of operators in its pod. Also keeps the Raft group, takes snapshots,
+/// and finds the entry point's addresses. Does not end.
 pub async fn renew_server(client: &Client, args: &ServerArgs) {
     let path = server::certificate_path(args);
     let renewals = keep_renewed(&path, POD_RENEWED_AFTER, || server::renew(client, args));
@@ -99,14 +97,12 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
     tokio::join!(
         renewals,
         nodes.follow(client),
-        super::authority::keep(client, args),
+        super::authority::follow(client, args),
         super::succession::keep(client, args, &nodes),
         snapshots::keep(args),
-        peers::follow(client, args),
         super::advertise::follow(client, args, &nodes),
         super::wireguard_pods::follow(client, args, &nodes),
         super::forwarders::follow(client, args, &nodes),
-        spiffe::follow(client, args),
         faults::of_server_sidecar(&args.node, || seats::own_store(args))
     );
 }

@@ -363,11 +363,14 @@ pub(super) fn client_config(
 ) -> ClientConfig {
     ClientConfig {
         endpoints,
-        tls: Some(TlsPaths {
-            ca: args.out.join("ca.crt"),
-            cert: args.out.join(format!("{holder}.crt")),
-            key: args.out.join(format!("{holder}.key")),
-        }),
+        tls: Some(
+            TlsPaths {
+                ca: args.out.join("ca.crt"),
+                cert: args.out.join(format!("{holder}.crt")),
+                key: args.out.join(format!("{holder}.key")),
+            }
+            .into(),
+        ),
         server_name: None,
     }
 }

@@ -13,7 +13,10 @@ use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::pod_certificates::{self, Keys};
 use super::spiffe::SpiffeArgs;
-use super::{authority, notes, path_value, peers, record, replicas, seats, section, settings};
+use super::{authority, notes, path_value, record, replace, replicas, seats, section, settings};
+
+/// The server keeps the entries of the Secret of peers in this file.
+pub(super) const PEERS_CACHE: &str = "peers.json";
 
 /// Arguments of `setup server`.
 #[derive(Clone, Debug, clap::Args)]
@@ -150,8 +153,16 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
         machines::prefer_entry_point(args, &mut table)?;
     }
     super::copy::configure(client, args, generation.number, &mut table).await?;
-    super::spiffe::fetch(client, args).await;
-    peers::begin(args, &table, &peers)?;
+    replace(
+        &args.out.join(PEERS_CACHE),
+        &serde_json::to_vec(&peers)?,
+        0o600,
+    )?;
+    replace(
+        &args.out.join("server.toml"),
+        table.to_string().as_bytes(),
+        0o600,
+    )?;
     info!(peers = peers.len(), "the server may start");
     Ok(())
 }
@@ -165,7 +176,7 @@ pub(super) struct Place {
     pub start: replicas::Start,
 }
 
-/// Makes the whole configuration, apart from the peers.
+/// Makes the whole configuration.
 pub(super) fn complete(args: &ServerArgs, place: Place) -> Result<Table> {
     let Place {
         listen,
@@ -219,7 +230,7 @@ pub(super) async fn renew(client: &Client, args: &ServerArgs) -> Result<()> {
     pod_certificates::issue(client, args, &pair, Keys::New).await
 }
 
-/// The server's configuration file without the peers: ours and the operator's.
+/// The server's configuration file: ours and the operator's.
 fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool) -> Result<Table> {
     table.insert("data_dir".to_owned(), path_value(&args.data_dir));
     table.insert(
@@ -235,6 +246,8 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
         section(&mut table, "roster")?.insert("token_file".to_owned(), path_value(path));
     }
     super::set_tls(&mut table, &args.out, "server")?;
+    let cache = path_value(&args.out.join(PEERS_CACHE));
+    section(&mut table, "secrets")?.insert("peers_cache".to_owned(), cache);
     let cluster = section(&mut table, "cluster")?;
     cluster.insert("name".to_owned(), Value::String(args.cluster.clone()));
     cluster.insert("id".to_owned(), Value::Integer(args.cluster_id.into()));
@@ -269,15 +282,10 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use clustermesh_kubernetes_core::peers::Peer;
-
-    use super::peers::add_peers;
     use super::*;
 
     #[test]
-    fn the_configuration_has_the_operators_settings_and_the_peers() {
+    fn the_configuration_has_our_settings_and_the_operators() {
         let args = ServerArgs {
             entry_port: None,
             token_file: Some("/invitation/token".into()),
@@ -305,21 +313,10 @@ mod tests {
             giving: GivingArgs::default(),
             machines: MachineArgs::default(),
         };
-        let peer = Peer {
-            endpoints: vec!["https://192.0.2.9:12379".to_owned()],
-            allow_overlap: true,
-            accepted_pod_cidrs: Some(Vec::new()),
-            ..Peer::default()
-        };
         let extra = "quota_bytes = 1\n[cluster]\nnode_mask_size_v4 = 26\n[roster]\nallow_further_peers = true\n\
                      [[peers]]\nname = \"west\"\nfollow_evacuations = true";
         let extra = extra.parse().unwrap();
-        let peers = BTreeMap::from([("west".to_owned(), peer)]);
         let mut table = configuration(&args, extra, "[::]", true).unwrap();
-        let mut alone = table.clone();
-        add_peers(&args, &mut alone, &BTreeMap::new()).unwrap();
-        assert_eq!(alone["peers"].as_array().unwrap().len(), 0);
-        add_peers(&args, &mut table, &peers).unwrap();
         let start = replicas::Start::Alone;
         let replica = replicas::section(&args, "[::]", "fd00::1".parse().unwrap(), start);
         section(&mut table, "replica").unwrap().extend(replica);
@@ -352,17 +349,10 @@ mod tests {
         );
         let first = replica["initial_cluster"][0].as_str();
         assert_eq!(first, Some("n1=https://[fd00::1]:12380"));
-        assert_eq!(table["peers"].as_array().unwrap().len(), 1);
         assert_eq!(table["peers"][0]["name"].as_str(), Some("west"));
-        assert!(table["peers"][0]["pod_cidrs"].is_array());
-        assert!(table["peers"][0]["accepted_pod_cidrs"].is_array());
-        let follows = &table["peers"][0]["follow_evacuations"];
-        assert_eq!(follows.as_bool(), Some(true));
-        let overlaps = &table["peers"][0]["allow_overlap"];
-        assert_eq!(overlaps.as_bool(), Some(true));
         assert_eq!(
-            table["peers"][0]["key"].as_str(),
-            Some("/out/peer-west.key")
+            table["secrets"]["peers_cache"].as_str(),
+            Some("/out/peers.json")
         );
     }
 }

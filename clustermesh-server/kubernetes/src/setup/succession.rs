@@ -9,6 +9,7 @@ use clustermesh_api::Endpoint;
 use clustermesh_client::probe_servers;
 use clustermesh_kubernetes_admin::cluster::{self, CA, Said as _};
 use clustermesh_kubernetes_core::group::{Group, State, Upkeep};
+use clustermesh_kubernetes_secrets::reconciler::{RESYNC_INTERVAL, Reconciler, events};
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::generation::{EMPTIED_FILE, REPLICA_URLS_FILE};
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -22,7 +23,6 @@ use tracing::{info, warn};
 use super::nodes::Nodes;
 use super::seats::{self, Seats};
 use super::{ServerArgs, pod_certificates, replace, settings};
-use crate::reconciler::{RESYNC_INTERVAL, Reconciler, events};
 
 /// Only this pod's server is asked this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

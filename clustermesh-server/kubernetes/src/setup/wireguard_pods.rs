@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clustermesh_kubernetes_admin::cluster::USERSPACE_LABEL;
+use clustermesh_kubernetes_secrets::reconciler::Reconciler;
 use clustermesh_rpc::v1::NodeStatus;
 use kube::Client;
 use tokio::time::sleep;
@@ -11,7 +12,6 @@ use tokio::time::sleep;
 use super::ServerArgs;
 use super::nodes::Nodes;
 use super::seats::own_store;
-use crate::reconciler::Reconciler;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The server's status costs more in a large cluster, so the interval grows by this for each node.

@@ -21,7 +21,16 @@ fn listing(own: &str, peers: &BTreeSet<&str>) -> Config {
 }
 
 fn effective(config: &Config, roster: &Roster) -> Config {
-    config.with_roster(roster, &BTreeMap::new())
+    with_copies(config, roster, &BTreeMap::new())
+}
+
+fn with_copies(config: &Config, roster: &Roster, copied: &BTreeMap<String, String>) -> Config {
+    let declared = Declarations {
+        roster: roster.clone(),
+        copied: copied.clone(),
+        ..Declarations::default()
+    };
+    config.merged(&declared, &mut PemSet::default())
 }
 
 fn peer<'a>(config: &'a Config, name: &str) -> Option<&'a PeerConfig> {
@@ -127,10 +136,10 @@ fn a_new_incarnation_waits_until_the_copy_of_the_old_one_is_gone() {
     };
     let (own, replaced) = (listing("a", &["b"].into()), with(2));
     let old = effective(&own, &with(1));
-    let waiting = own.with_roster(&replaced, &old.members.incarnations);
+    let waiting = with_copies(&own, &replaced, &old.members.incarnations);
     assert_eq!(waiting.peers, []);
-    let new = own.with_roster(&replaced, &waiting.members.incarnations);
-    assert!(new.peers[0].is_of_roster);
+    let new = with_copies(&own, &replaced, &waiting.members.incarnations);
+    assert_eq!(new.peers[0].origin, Origin::Roster);
     assert_ne!(new.peers[0].ca, old.members.known["b"].settings.ca);
 }
 
@@ -160,4 +169,31 @@ fn a_pair_of_the_file_keeps_a_meeting_point_whose_entry_has_left_it() {
     assert_eq!(config.peer_names(), ["b"]);
     assert!(config.peers[0].entry_points().eq(config.founders()));
     assert_eq!(config.founders().count(), 1);
+}
+
+#[test]
+fn the_file_adds_settings_to_the_secrets_peers_and_revives_no_disconnected_one() {
+    let config = file(
+        "a",
+        "secrets.peers_cache = 'cache'
+        peers = [{name = 'b', follow_evacuations = true}, {name = 'c', endpoints = ['c:1']}, {name = 'd', follow_evacuations = true},
+        {name = 'e', endpoints = [], relay = true, server_name = 'e', via = 'b'}]",
+    );
+    let stored = |name: &str| PeerConfig {
+        name: name.to_owned(),
+        endpoints: vec!["stored:1".to_owned()],
+        relay: true,
+        origin: Origin::Secret(String::new()),
+        ..PeerConfig::default()
+    };
+    let declared = Declarations {
+        secret: ["b", "c"].map(stored).into(),
+        disconnected: ["c".to_owned()].into(),
+        ..Declarations::default()
+    };
+    let merged = config.merged(&declared, &mut PemSet::default());
+    assert_eq!(merged.peer_names(), ["e", "b"]);
+    let [e, b] = &merged.peers[..] else { panic!() };
+    assert!(b.follow_evacuations && b.endpoints == ["stored:1"]);
+    assert_eq!(e.meeting_points, std::slice::from_ref(b));
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use clustermesh_decisions::allocate::{Plan, Released, Reservations, plan_release, pod_cidr_usage};
 use clustermesh_decisions::manifests::plan_reservation_ageing;
 use clustermesh_decisions::{ClusterSettings, Reader, Txn};
-use clustermesh_process::LastFault;
 use tokio::time::Instant;
 use tonic::Status;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::mesh::planner::Planner;
 use crate::metrics::{AllocationMetrics, ControllerMetrics, NamespaceLabels};
+use crate::retried;
 use crate::store::Store;
 
 /// While identities are scarce, unused ones are released this often.
@@ -28,7 +28,7 @@ pub async fn run(
     gauges: AllocationMetrics,
     metrics: ControllerMetrics,
 ) {
-    let (mut released, mut seen, mut last) = (Instant::now(), None, LastFault::default());
+    let (mut released, mut seen) = (Instant::now(), None);
     let mut changes = store.changes(CHECK_INTERVAL);
     loop {
         changes.due().await;
@@ -45,17 +45,9 @@ pub async fn run(
             continue;
         }
         seen = Some(store.revision());
-        match pass(&planner, &settings, &gauges, is_due).await {
-            Ok(()) => last = LastFault::default(),
-            Err(status) => {
-                metrics.count_failure("identities");
-                if last.raise(status.message()) {
-                    warn!(
-                        error = last.current(),
-                        "cannot release unused identities; retrying"
-                    );
-                }
-            }
+        if let Err(status) = pass(&planner, &settings, &gauges, is_due).await {
+            metrics.count_failure("identities");
+            retried::failed("cannot release unused identities", status.message());
         }
     }
 }

@@ -7,11 +7,12 @@ use clustermesh_decisions::Reader;
 use clustermesh_decisions::drill::{plan_end, running};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::StateReader;
 use crate::metrics::ControllerMetrics;
+use crate::retried;
 use crate::store::Store;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,10 +51,7 @@ pub async fn expire(store: Store, planner: Planner, metrics: ControllerMetrics, 
         if let Err(error) = planner.commit(plan).await {
             metrics.count_failure("drills");
             let error = tonic::Status::from(error);
-            warn!(
-                error = error.message(),
-                "cannot delete a drill whose time is over; retrying"
-            );
+            retried::failed("cannot delete a drill whose time is over", error.message());
         }
     }
 }

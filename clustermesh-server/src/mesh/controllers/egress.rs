@@ -14,16 +14,18 @@ use clustermesh_decisions::egress::{Followed, plan_gateways};
 use clustermesh_decisions::store_copy::awaits_nodes;
 use clustermesh_decisions::{ClusterSettings, Reader, prefix_end};
 use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::tick::next_tick;
 use clustermesh_raft::{WatchItem, WatchSpec};
 use tonic::Status;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::mesh::agents::dead::{Evidence, NodeName};
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::LiveReader;
 use crate::metrics::ControllerMetrics;
+use crate::retried;
 use crate::store::{Store, TokioWatcher};
 
 /// Changes of nodes are followed this often: they come in groups.
@@ -65,7 +67,10 @@ pub async fn follow_nodes(
     let mut is_due = true;
     let mut dead = Arc::new(BTreeSet::new());
     let mut fence = Fence::default();
-    let mut left_out = BTreeSet::new();
+    let left_out = Step::new(
+        Purpose::Limit,
+        "a node stays out of the gateways of an egress policy",
+    );
     loop {
         tokio::select! {
             item = nodes.next() => {
@@ -92,26 +97,19 @@ pub async fn follow_nodes(
         if !store.is_leader() {
             // Once this replica leads, it does what the leader before it left undone.
             is_due = true;
+            left_out.clear();
         } else if is_due && !awaits_nodes(&LiveReader(&store), clustermesh_raft::wall_clock()) {
             is_due = match bring_up_to_date(&planner, &settings, &dead).await {
                 Ok(followed) => {
-                    let mut news = followed.left_out.difference(&left_out);
-                    if let Some(cause) = news.next() {
-                        warn!(
-                            cause,
-                            others = news.count(),
-                            "a node stays out of the gateways of an egress policy"
-                        );
-                    }
-                    left_out = followed.left_out;
+                    left_out.set(followed.left_out.first());
                     // One plan changes only so many.
                     !followed.changed.is_empty()
                 }
                 Err(status) => {
                     metrics.count_failure("egress");
-                    warn!(
-                        error = status.message(),
-                        "cannot update the gateways of egress policies; retrying"
+                    retried::failed(
+                        "cannot update the gateways of egress policies",
+                        status.message(),
                     );
                     true
                 }

@@ -13,13 +13,14 @@ use clustermesh_decisions::{ClusterSettings, Reader};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tonic::Status;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::mesh::agents::dead::silent_vms;
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::{ChangedKeys, LiveReader};
 use crate::metrics::ControllerMetrics;
+use crate::retried;
 use crate::store::Store;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -88,7 +89,7 @@ pub async fn forget(
 }
 
 impl Term<'_> {
-    /// Counts and logs a failure, with the `object` of the plan.
+    /// Counts and reports a failure, with the `object` of the plan.
     async fn commit<T: Send + 'static>(
         &self,
         object: &str,
@@ -99,10 +100,9 @@ impl Term<'_> {
             Err(error) => {
                 self.metrics.count_failure("machines");
                 let error = Status::from(error);
-                warn!(
-                    object,
-                    error = error.message(),
-                    "cannot update the records of machines; retrying"
+                retried::failed(
+                    "cannot update the records of machines",
+                    format_args!("{object}: {}", error.message()),
                 );
                 None
             }

@@ -19,11 +19,12 @@ use clustermesh_decisions::{contradictions, downtime, evacuation, exported_hosts
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tonic::Status;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::LiveReader;
 use crate::metrics::ControllerMetrics;
+use crate::retried;
 use crate::spiffe::Issuer;
 use crate::store::Store;
 
@@ -164,9 +165,9 @@ pub async fn announce(
         .await;
         if let Err(status) = written {
             metrics.count_failure("canaries");
-            warn!(
-                error = status.message(),
-                "cannot report to other clusters that this one's records are complete; retrying"
+            retried::failed(
+                "cannot report to other clusters that this one's records are complete",
+                status.message(),
             );
         }
     }
@@ -218,10 +219,7 @@ pub async fn beat(store: Store, planner: Planner, metrics: ControllerMetrics, dr
         }
         if let Err(status) = heartbeat(&planner).await {
             metrics.count_failure("heartbeat");
-            warn!(
-                error = status.message(),
-                "cannot write the cluster's heartbeat; retrying"
-            );
+            retried::failed("cannot write the cluster's heartbeat", status.message());
         }
     }
 }

@@ -17,6 +17,7 @@ use tracing::warn;
 
 use crate::mesh::reader::StateReader;
 use crate::metrics::ControllerMetrics;
+use crate::retried;
 use crate::store::{Store, TokioWatcher};
 
 /// Name of this controller in the metric of failed runs.
@@ -200,10 +201,9 @@ impl<'a> Round<'a> {
             let (part, after) = rest.split_at(first_part(rest));
             if let Err(status) = self.store.txn_as_leader(request(part)).await {
                 self.metrics.count_failure(CONTROLLER);
-                warn!(
-                    error = status.message(),
-                    records = rest.len(),
-                    "cannot write the records of merged services; retrying"
+                retried::failed(
+                    "cannot write the records of merged services",
+                    status.message(),
                 );
                 self.join.failed(rest);
                 self.not_before = Some(Instant::now() + RETRY_PAUSE);

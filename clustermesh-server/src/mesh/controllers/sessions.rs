@@ -21,6 +21,7 @@ use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::{ChangedKeys, LiveReader};
 use crate::metrics::SessionMetrics;
+use crate::retried;
 use crate::store::Store;
 
 /// How often records and sessions are compared.
@@ -167,9 +168,9 @@ async fn correct(
         .await;
     if let Err(error) = written {
         let error = tonic::Status::from(error);
-        warn!(
-            error = error.message(),
-            "cannot record the state of a node's session; retrying"
+        retried::failed(
+            "cannot record the state of a node's session",
+            error.message(),
         );
     }
 }

@@ -1,6 +1,5 @@
 //! Tells VMs how to read from a peer, for the time in which this cluster's servers are down.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -9,6 +8,7 @@ use clustermesh_client::trust::{LOOK_INTERVAL, read};
 use clustermesh_decisions::peering::access::{PeerAccess, key, settings_for};
 use clustermesh_decisions::peering::addresses::PeerAddresses;
 use clustermesh_decisions::{Reader, Txn};
+use clustermesh_process::Pem;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::tick::tick;
 use tokio::sync::watch;
@@ -48,7 +48,7 @@ async fn write(shared: &Shared, config: &Config, peer: &PeerConfig) -> anyhow::R
     if shared.store.leading_term().is_none() || stored(&config_key(&peer.name)).is_none() {
         return Ok(());
     }
-    let files = config.peer_tls_paths(peer);
+    let files = config.peer_tls(peer);
     let value = PeerAccess {
         endpoints: endpoints(shared, config, peer),
         server_name: peer.server_name.clone(),
@@ -83,7 +83,7 @@ fn endpoints(shared: &Shared, config: &Config, peer: &PeerConfig) -> Vec<String>
 }
 
 /// One file may hold both a certificate and its key.
-fn without_keys(path: &Path) -> anyhow::Result<String> {
-    let bundle = Bundle::parse(&read(path)?).with_context(|| path.display().to_string())?;
+fn without_keys(pem: &Pem) -> anyhow::Result<String> {
+    let bundle = Bundle::parse(&read(pem)?).with_context(|| pem.to_string())?;
     Ok(bundle.pem())
 }

@@ -1,4 +1,4 @@
-//! Follows a peer's CA, and renews the certificate that the peer has given to this cluster. Every replica does so for its own files.
+//! Follows a peer's CA, and renews the certificate that the peer has given to this cluster. Every replica does so for itself.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use clustermesh_ca::Bundle;
 use clustermesh_client::trust::{Follower, read};
 use clustermesh_client::{Client, ClientConfig};
-use clustermesh_process::files::{PRIVATE, install};
+use clustermesh_process::Pem;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::tick::tick;
 use clustermesh_process::tls::certified_key;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::timing::{IDLE_INTERVAL, slow_interval};
 use super::{Shared, client_config};
-use crate::config::{Config, PeerConfig};
+use crate::config::{Config, Origin, PeerConfig};
 
 /// Limits of what a peer may put into our files. On Kubernetes, all peers share one Secret.
 const FILES_BYTES_MAX: usize = 64 << 10;
@@ -24,18 +24,22 @@ const CHAIN_BYTES_MAX: usize = 16 << 10;
 
 /// Whether the peer's files serve nothing else. Otherwise its bundle would decide who is a member here, or who is another peer.
 fn has_own_files(config: &Config, peer: &PeerConfig) -> bool {
+    if peer.origin != Origin::File {
+        return !peer.shared_ca;
+    }
     let real = |path: &Path| std::fs::canonicalize(path).ok();
     let tls = config
-        .all_tls_paths()
+        .all_tls()
         .into_iter()
-        .flat_map(|paths| [paths.ca, paths.cert, paths.key]);
-    // `all_paths` has the peer's own entry, and `all_tls_paths` has it again.
+        .flat_map(|paths| [paths.ca, paths.cert, paths.key])
+        .filter_map(|pem| pem.file().map(Path::to_owned));
+    // `all_paths` has the peer's own entry, and `all_tls` has it again.
     let used = Vec::from_iter(tls.chain(config.all_paths()).filter_map(|path| real(&path)));
-    let is_own = |path: Option<&Path>| {
-        path.and_then(real)
+    let is_own = |pem: Option<&Pem>| {
+        pem.and_then(|pem| real(pem.file()?))
             .is_some_and(|path| used.iter().filter(|other| **other == path).count() == 2)
     };
-    !peer.shared_ca && is_own(peer.ca.as_deref()) && is_own(peer.cert.as_deref())
+    !peer.shared_ca && is_own(peer.ca.as_ref()) && is_own(peer.cert.as_ref())
 }
 
 fn accept(config: &Config, peer: &PeerConfig, bundle: &Bundle, chain: &str) -> Result<(), String> {
@@ -68,9 +72,13 @@ fn accept(config: &Config, peer: &PeerConfig, bundle: &Bundle, chain: &str) -> R
     Ok(())
 }
 
-/// Takes one step of the move to the key in `path`, unless `asked` shows that the step is done.
-async fn change_key(client: &Client, path: &Path, asked: &mut String) -> anyhow::Result<()> {
-    let key = read(path)?;
+/// Takes one step of the move to the next key, unless `asked` shows that the step is done.
+async fn change_key(
+    client: &Client,
+    [key, cert]: &[Pem; 2],
+    asked: &mut String,
+) -> anyhow::Result<()> {
+    let key = read(key)?;
     if key == *asked {
         return Ok(());
     }
@@ -80,7 +88,7 @@ async fn change_key(client: &Client, path: &Path, asked: &mut String) -> anyhow:
             "its certificate exceeds {CHAIN_BYTES_MAX} bytes"
         );
         certified_key(&chain, &key)?;
-        install(&path.with_extension("crt"), chain.as_bytes(), PRIVATE)?;
+        cert.write(&chain)?;
     }
     *asked = key;
     Ok(())
@@ -99,8 +107,12 @@ pub(super) async fn follow(
     {
         return std::future::pending().await;
     }
-    let (files, name) = (current.borrow().peer_tls_paths(&peer), peer.name.clone());
-    let (next_key, mut asked) = (peer.next_key.clone(), String::new());
+    let (files, name) = (current.borrow().peer_tls(&peer), peer.name.clone());
+    let next_key = peer.next_key.clone().map(|key| {
+        let beside = key.place().with_extension("crt").into();
+        [key, peer.next_cert.clone().unwrap_or(beside)]
+    });
+    let mut asked = String::new();
     let key_change = Step::new(
         Purpose::Task,
         "cannot move to the next key, so a peer still accepts the present one",
@@ -136,8 +148,8 @@ pub(super) async fn follow(
         });
         let client = moved.unwrap_or(client);
         follower.look(&client, version.as_deref()).await;
-        if let (Some(path), Some(_)) = (&next_key, version) {
-            let changed = change_key(&client, path, &mut asked).await;
+        if let (Some(next), Some(_)) = (&next_key, version) {
+            let changed = change_key(&client, next, &mut asked).await;
             key_change.note(&changed.with_context(|| format!("peer {name}")));
         }
     }

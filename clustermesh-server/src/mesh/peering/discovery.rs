@@ -16,7 +16,7 @@ use clustermesh_rpc::v1::peer_discovery_server::PeerDiscovery;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::moved;
 use super::status::PeerStatuses;
@@ -24,6 +24,7 @@ use super::timing::IDLE_INTERVAL;
 use crate::auth::Caller;
 use crate::config::{Config, url_of};
 use crate::mesh::gossip::wire::Hint;
+use crate::retried;
 use crate::store::Store;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,10 +113,9 @@ impl DiscoveryService {
             Ok(_) if before.is_direct() == after.is_direct() && endpoints == before.endpoints() => {
             }
             Ok(_) => info!(peer, ?endpoints, "using these servers of the peer"),
-            Err(status) => warn!(
-                peer,
-                error = status.message(),
-                "cannot store the peer's addresses; retrying"
+            Err(status) => retried::failed(
+                "cannot store the peer's addresses",
+                format_args!("{peer}: {}", status.message()),
             ),
         }
     }

@@ -1,28 +1,32 @@
-//! Reads the roster from the store, and makes the running configuration of it and of the file.
+//! Reads the roster and the removals from the store, and makes the running configuration of them and of the other declarations.
 
-use std::collections::BTreeSet;
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use clustermesh_api::roster::{ROSTER_KEY, Roster};
+use clustermesh_api::keys::prefix_end;
+use clustermesh_api::roster::ROSTER_KEY;
 use clustermesh_core::KeyRange;
-use clustermesh_decisions::Reader;
-use clustermesh_process::files::{PRIVATE, install};
+use clustermesh_decisions::removals::{is_disconnected, sealed_prefix};
+use clustermesh_decisions::{Reader, roster};
+use clustermesh_process::PemSet;
 use clustermesh_raft::{WatchEnd, WatchSpec};
 use tokio::sync::watch;
 use tonic::Status;
 
 use super::incarnations;
-use crate::config::Config;
+use crate::config::{Config, Declarations, Origin, PeerConfig};
 use crate::mesh::reader::LiveReader;
 use crate::store::Store;
 
 /// Returns a future that ends at the next change of anything that [`configuration`] reads from the store.
 pub(crate) fn changed(store: &Store) -> impl Future<Output = ()> + use<> {
-    let keys = [ROSTER_KEY, incarnations::KEY];
+    let keys = [ROSTER_KEY, incarnations::KEY].map(|key| KeyRange::Single(key.into()));
+    let prefix = sealed_prefix();
+    let receipts = KeyRange::new(
+        &prefix.clone().into(),
+        &prefix_end(prefix.as_bytes()).into(),
+    );
     let mut watcher = store.watch(WatchSpec {
-        ranges: keys.map(|key| KeyRange::Single(key.into())).into(),
+        ranges: keys.into_iter().chain([receipts]).collect(),
         ..WatchSpec::default()
     });
     async move {
@@ -32,46 +36,31 @@ pub(crate) fn changed(store: &Store) -> impl Future<Output = ()> + use<> {
     }
 }
 
-/// Returns `file` with the effective peers, and whether their CAs could be written. A removal must also work on a full disk.
-pub(crate) fn configuration(file: &Config, store: &Store) -> (Config, io::Result<()>) {
+/// Returns `file` with the effective peers.
+pub(crate) fn configuration(
+    file: &Config,
+    secret: &[PeerConfig],
+    store: &Store,
+    bundles: &mut PemSet,
+) -> Config {
+    if file.cluster.is_none() {
+        return file.clone();
+    }
     let reader = LiveReader(store);
-    let stored = file.cluster.as_ref();
-    let Some(stored) = stored.and_then(|_| reader.get(ROSTER_KEY.as_bytes())) else {
-        return (file.clone(), Ok(()));
+    let stored = reader.get(ROSTER_KEY.as_bytes());
+    let disconnected = secret.iter().filter(|peer| {
+        matches!(&peer.origin, Origin::Secret(connection) if is_disconnected(&reader, &peer.name, connection))
+    });
+    let declared = Declarations {
+        secret: secret.to_vec(),
+        disconnected: disconnected.map(|peer| peer.name.clone()).collect(),
+        roster: roster::stored(&reader),
+        copied: incarnations::stored(&reader),
     };
-    let roster = clustermesh_decisions::roster::stored(&reader);
-    let mut config = file.with_roster(&roster, &incarnations::stored(&reader));
-    config.members.revision = stored.mod_revision;
-    let written = write_bundles(&config, &roster);
-    (config, written)
-}
-
-fn write_bundles(config: &Config, roster: &Roster) -> io::Result<()> {
-    let mut outcome = Ok(());
-    for (name, known) in &config.members.known {
-        if let (Some(path), Some(member)) = (&known.settings.ca, roster.member(name))
-            && std::fs::read_to_string(path).ok().as_ref() != Some(&member.bundle)
-        {
-            outcome = outcome.and(install(path, member.bundle.as_bytes(), PRIVATE));
-        }
-    }
-    outcome
-}
-
-/// Deletes the CAs of members that none of `in_use` has. The previous configuration counts too, because its links end later.
-pub(crate) fn remove_bundles(folder: &Path, in_use: [&Config; 2]) {
-    let known = in_use
-        .iter()
-        .flat_map(|config| config.members.known.values());
-    let kept: BTreeSet<&PathBuf> = known
-        .filter_map(|known| known.settings.ca.as_ref())
-        .collect();
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
-        if !kept.contains(&entry.path()) {
-            // A file that stays is trusted by nothing.
-            _ = std::fs::remove_file(entry.path());
-        }
-    }
+    let mut config = file.merged(&declared, bundles);
+    config.members.revision = stored.map_or(0, |kv| kv.mod_revision);
+    bundles.prune();
+    config
 }
 
 /// Returns the configuration once it has the group's latest roster.

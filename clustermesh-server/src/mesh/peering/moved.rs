@@ -4,16 +4,16 @@
 //! addresses. All these only say where to try: the server must still show a certificate of the peer's CA.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use clustermesh_api::Endpoint;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, Node};
-use clustermesh_client::{Client, ClientConfig, ClientError, Route, referral};
+use clustermesh_client::locator::{Leads, Locator};
+use clustermesh_client::{Client, ClientConfig, ClientError, Route};
 use clustermesh_decisions::Reader;
-use clustermesh_decisions::peering::addresses::{PeerAddresses, usable};
-use futures_util::future::{join_all, select_ok};
+use clustermesh_decisions::peering::addresses::PeerAddresses;
+use futures_util::future::select_ok;
 
 use super::status::PeerStatuses;
 use crate::config::MAX_ENDPOINTS_PER_PEER;
@@ -23,23 +23,20 @@ use crate::store::Store;
 /// The chart gives these labels to all nodes, and to those with the server's data.
 const KUBERNETES_LABEL: &str = "clustermesh.io/kubernetes";
 const SERVER_LABEL: &str = "clustermesh.io/server";
-/// Nodes without the server's label that one attempt tries.
-const OTHERS_PER_ATTEMPT: usize = 32;
 
 /// The state of the search for one peer.
 #[derive(Debug)]
 pub(super) struct Search {
     /// The peer's server moves between its Kubernetes nodes.
     pub(super) tries_nodes: bool,
-    /// Place of the next node to try.
-    next: usize,
+    locator: Locator,
 }
 
 impl Search {
-    pub(super) const fn new(tries_nodes: bool) -> Self {
+    pub(super) fn new(tries_nodes: bool) -> Self {
         Self {
             tries_nodes,
-            next: 0,
+            locator: Locator::default(),
         }
     }
 
@@ -51,48 +48,31 @@ impl Search {
         peer: &str,
         known: &PeerAddresses,
     ) -> BTreeSet<String> {
-        let (endpoints, hint) = (known.endpoints(), statuses.hint(peer).unwrap_or_default());
+        let hint = statuses.hint(peer).unwrap_or_default();
         let told = hint.addresses.unwrap_or_default();
-        let mut named = vec![told.advertised];
-        // Behind NAT, the same port of the new public address may lead to the peer.
-        let mut hosts = Vec::from_iter(hint.source.parse::<IpAddr>());
+        let mut leads = Leads {
+            urls: [known.fallbacks(), known.usable(&told.advertised)].concat(),
+            // Behind NAT, the same port of the new public address may lead to the peer.
+            hosts: Vec::from_iter(hint.source.parse::<IpAddr>()),
+            ports: known.port().into_iter().collect(),
+            asks_nodes: true,
+            ..Leads::default()
+        };
         if known.is_direct() || self.tries_nodes {
-            named.push(told.replicas);
+            leads.urls.extend(known.usable(&told.replicas));
             // A peer whose certificate has lapsed can send no hint.
-            hosts.extend(statuses.caller(peer));
+            leads.hosts.extend(statuses.caller(peer));
         }
         if self.tries_nodes {
-            let nodes = self.next_nodes(nodes(store, peer), known);
-            let asked = Vec::from_iter(nodes.iter().map(|node| referral::ask(*node)));
-            let answers = join_all(asked).await.into_iter().flatten();
-            named.extend(answers);
-            hosts.extend(nodes);
+            [leads.homes, leads.nodes] = nodes(store, peer);
+            leads.homes.truncate(MAX_ENDPOINTS_PER_PEER);
+            if leads.homes.is_empty() && leads.nodes.is_empty() {
+                leads.nodes.extend(known.nodes());
+            }
         }
-        let first = endpoints.first().map_or("", String::as_str);
-        let mut urls = BTreeSet::from_iter(known.fallbacks());
-        urls.extend(named.iter().flat_map(|urls| usable(first, urls)));
-        urls.extend(
-            hosts
-                .into_iter()
-                .filter_map(|host| endpoint(&endpoints, host)),
-        );
-        urls
-    }
-
-    fn next_nodes(
-        &mut self,
-        [mut homes, mut others]: [Vec<IpAddr>; 2],
-        known: &PeerAddresses,
-    ) -> Vec<IpAddr> {
-        if homes.is_empty() && others.is_empty() {
-            others.extend(known.nodes());
-        }
-        homes.truncate(MAX_ENDPOINTS_PER_PEER);
-        self.next = self.next.checked_rem(others.len()).unwrap_or(0);
-        let batch = others.iter().cycle().skip(self.next);
-        homes.extend(batch.take(OTHERS_PER_ATTEMPT.min(others.len())));
-        self.next += OTHERS_PER_ATTEMPT;
-        homes
+        self.locator
+            .candidates(leads, |named| known.usable(named))
+            .await
     }
 }
 
@@ -141,10 +121,4 @@ pub(super) fn nodes(store: &Store, peer: &str) -> [Vec<IpAddr>; 2] {
         }
     }
     [homes, others]
-}
-
-/// The server has the same port on every node.
-fn endpoint(known: &[String], address: IpAddr) -> Option<String> {
-    let port = known.iter().find_map(|url| Endpoint::parse(url))?.port;
-    Some(format!("https://{}", SocketAddr::new(address, port)))
 }

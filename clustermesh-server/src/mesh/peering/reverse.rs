@@ -132,7 +132,7 @@ impl Offers {
             }
             let config = ClientConfig {
                 endpoints: member.node.client_urls,
-                tls: Some(self.tls.clone()),
+                tls: Some((&self.tls).into()),
                 server_name: None,
             };
             let known = before.remove(&config.endpoints);

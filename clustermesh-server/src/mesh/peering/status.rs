@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::addresses::AddressBook;
 use super::meeting::NOT_DIALLED;
-use crate::config::PeerConfig;
+use crate::config::{Origin, PeerConfig};
 use crate::mesh::gossip::wire::{Hint, Leading, SILENCE_MAX};
 use crate::store::Store;
 
@@ -133,7 +133,7 @@ impl PeerStatuses {
             hinted_here: None,
             status: PeerStatus {
                 meeting_points: peer.via.names().map(meeting_point).collect(),
-                ..begun(&peer.name, peer.relay, peer.is_of_roster)
+                ..begun(&peer.name, peer.relay, peer.origin == Origin::Roster)
             },
         };
         self.addresses.remove(&peer.name);

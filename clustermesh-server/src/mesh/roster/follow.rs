@@ -319,7 +319,7 @@ async fn ask_standing(shared: &Shared, founder: &Founder) -> anyhow::Result<()> 
     let (name, settings) = (shared.parts.name.clone(), &founder.settings);
     let known = shared.known()?;
     let own = known.roster.member(&name).context("no member")?;
-    let authority = KnownAuthority::File(settings.ca.clone().context("no CA")?);
+    let authority = KnownAuthority::Pem(settings.ca.clone().context("no CA")?);
     let mut door = knock(shared, &settings.name, &settings.endpoints, &authority).await?;
     let request = StandingRequest {
         name: name.clone(),

@@ -124,7 +124,7 @@ impl RosterService {
                 return Err(Status::invalid_argument(text));
             }
         };
-        let authority = issuing_authority(&shared.config().server_tls_paths())
+        let authority = issuing_authority(shared.config().server_tls_paths())
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let secret = hex::encode(rand::random::<[u8; 20]>());
         let inherits = inherited(&LiveReader(&shared.parts.store), &name);

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use clustermesh_decisions::store_copy::{Recovery, awaited_nodes, plan_awaited};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::mesh::reader::LiveReader;
 use crate::metrics::ControllerMetrics;
+use crate::retried;
 use crate::store::Store;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
@@ -53,10 +54,7 @@ pub(super) async fn publish(store: Store, metrics: ControllerMetrics) {
             ),
             Err(status) => {
                 metrics.count_failure("store-copy");
-                warn!(
-                    error = status.message(),
-                    "cannot publish the awaited nodes; retrying"
-                );
+                retried::failed("cannot publish the awaited nodes", status.message());
             }
         }
     }

@@ -17,7 +17,6 @@ use tracing::warn;
 use super::CopyError;
 use super::content::{Content, Summary, decompress, unpack};
 use super::secrets::{Base, Head, Secrets};
-use crate::config::StoreCopySection;
 use crate::mesh::reader::{LiveReader, StateReader};
 use crate::store::Store;
 
@@ -29,6 +28,8 @@ pub(super) struct Copier {
     cluster: String,
     writer: Writer,
     secrets: Secrets,
+    /// An operator has started this generation from a snapshot, to undo changes.
+    is_chosen: bool,
     content: Arc<Mutex<Content>>,
     /// The copy when this replica last knew it to be equal to the store.
     agreed: Option<(Option<Stamp>, Summary)>,
@@ -39,12 +40,19 @@ pub(super) struct Copier {
 }
 
 impl Copier {
-    pub fn new(store: Store, cluster: &str, writer: Writer, section: StoreCopySection) -> Self {
+    pub fn new(
+        store: Store,
+        cluster: &str,
+        writer: Writer,
+        secrets: Secrets,
+        is_chosen: bool,
+    ) -> Self {
         Self {
             store,
             cluster: cluster.to_owned(),
             writer,
-            secrets: Secrets(section),
+            secrets,
+            is_chosen,
             content: Arc::new(Content::new(cluster).into()),
             agreed: None,
             base: Default::default(),
@@ -57,13 +65,9 @@ impl Copier {
             .read(|state| Position::read(&StateReader(state), &self.writer))
     }
 
-    fn is_chosen(&self) -> bool {
-        self.secrets.0.snapshot_generation == Some(self.writer.generation)
-    }
-
     fn judge(&self, position: &Position, head: &Head) -> Verdict {
         head.header.as_ref().map_or(Verdict::Write, |header| {
-            position.judge(&header.stamp, head.is_backup(), self.is_chosen())
+            position.judge(&header.stamp, head.is_backup(), self.is_chosen)
         })
     }
 
@@ -95,8 +99,8 @@ impl Copier {
         let is_inherited = stamp
             .as_ref()
             .map(|stamp| stamp.writer.store_id != self.writer.store_id);
-        let is_backup = is_inherited.map_or(self.is_chosen(), |is_inherited| {
-            is_inherited && (self.is_chosen() || head.is_backup() || head.header.is_none())
+        let is_backup = is_inherited.map_or(self.is_chosen, |is_inherited| {
+            is_inherited && (self.is_chosen || head.is_backup() || head.header.is_none())
         });
         let mut txn = Txn::new();
         if is_backup {

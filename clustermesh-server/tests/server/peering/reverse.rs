@@ -131,7 +131,7 @@ async fn the_entry_port_serves_only_peers_also_while_it_is_full() {
     let client = |role: &str, of: &str| {
         let config = clustermesh_client::ClientConfig {
             endpoints: vec![format!("https://{entry}")],
-            tls: Some(pki.issue(role, of, "x")),
+            tls: Some(pki.issue(role, of, "x").into()),
             server_name: Some("127.0.0.1".to_owned()),
         };
         Client::new(&config).unwrap()

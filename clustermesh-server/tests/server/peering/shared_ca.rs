@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use clustermesh_api::peer_secret::shared_ca_name;
 use clustermesh_client::{ClientConfig, TlsPaths};
-use clustermesh_server::config::{Config, shared_ca_name};
+use clustermesh_server::config::Config;
 use rcgen::CertificateParams;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -41,7 +42,7 @@ async fn first(pki: &Pki, shared: &Pki) -> Cluster {
 fn client(address: std::net::SocketAddr, tls: TlsPaths, name: &str) -> Client {
     let config = ClientConfig {
         endpoints: vec![format!("https://{address}")],
-        tls: Some(tls),
+        tls: Some(tls.into()),
         server_name: Some(name.to_owned()),
     };
     Client::new(&config).unwrap()

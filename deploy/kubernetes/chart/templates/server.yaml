@@ -238,12 +238,6 @@ spec:
             - --snapshot-hours={{ .Values.server.snapshots.hours }}
             - --snapshots-kept={{ .Values.server.snapshots.kept }}
             {{- end }}
-            {{- if .Values.spiffe.enabled }}
-            - --spiffe
-            {{- if .Values.spiffe.caSecret }}
-            - --spiffe-ca-secret={{ .Values.spiffe.caSecret }}
-            {{- end }}
-            {{- end }}
             {{- if .Values.machines.host }}
             - --machines-host={{ .Values.machines.host }}
             {{- end }}

@@ -111,7 +111,7 @@ async fn memory(lab: &mut Lab) -> Result<f64> {
         let ca = pki.join("ca.crt");
         nodes.push(ClientConfig {
             endpoints: cluster.endpoints(),
-            tls: Some(TlsPaths { ca, cert, key }),
+            tls: Some(TlsPaths { ca, cert, key }.into()),
             server_name: None,
         });
     }

@@ -94,7 +94,7 @@ impl Site {
     pub(super) fn operator(&self, place: usize) -> Result<Client> {
         Ok(Client::new(&ClientConfig {
             endpoints: vec![endpoint(self.addresses[place])],
-            tls: Some(self.tls(CLUSTER, OPERATOR)),
+            tls: Some(self.tls(CLUSTER, OPERATOR).into()),
             server_name: None,
         })?)
     }
@@ -136,7 +136,7 @@ impl Site {
         endpoints.rotate_left(usize::try_from(number)? % REPLICAS);
         Ok(ClientConfig {
             endpoints,
-            tls: Some(self.tls(CLUSTER, name)),
+            tls: Some(self.tls(CLUSTER, name).into()),
             server_name: None,
         })
     }
@@ -162,8 +162,13 @@ impl Site {
                 "--remote-pods-max",
             ])
             .arg(remote_pods_max.to_string())
-            .args([Path::new("--ca"), &tls.ca, Path::new("--cert"), &tls.cert])
-            .args([Path::new("--key"), &tls.key]);
+            .args([
+                Path::new("--ca"),
+                tls.ca.place(),
+                Path::new("--cert"),
+                tls.cert.place(),
+            ])
+            .args([Path::new("--key"), tls.key.place()]);
         let said = String::from_utf8(run(&mut command).await?.stdout)?;
         Ok(said.trim().parse()?)
     }

@@ -409,16 +409,11 @@ async fn a_deleted_secret_is_restored_or_stops_the_next_pod_but_is_never_made_an
     let (objects, machines) = kubernetes(&lab, 1);
     let machine = &machines[0];
     let set_up = || async { run(&mut machine.of_pod("setup")).await };
-    set_up().await?;
-    let sidecar = Process::start(
-        "sidecar",
-        &mut machine.of_pod("renew"),
-        &machine.folder.join("sidecar.log"),
-    )?;
+    let server = machine.start().await;
     let map = format!("{MESH}/configmaps/clustermesh-ca");
     let published = |key: &str| objects.below(&map)[0]["data"][key].clone();
     let first_ca = published("ca.crt");
-    until("the sidecar runs", || async {
+    until("the server follows its Secrets", || async {
         Ok((published("peerNames") == "").then_some(()))
     })
     .await?;
@@ -444,10 +439,10 @@ async fn a_deleted_secret_is_restored_or_stops_the_next_pod_but_is_never_made_an
         })
         .await?;
     }
-    // A pruning tool deletes the ConfigMap too. No server runs here, so the test restores that.
+    // A pruning tool deletes the ConfigMap too. No sidecar runs here, so the test restores that.
     let [record, ..] = [&map, &ca, &peers].map(|path| objects.delete(path));
-    until("the sidecar misses the peers", || async {
-        Ok(sidecar.log_tail().contains("keeps its peers").then_some(()))
+    until("the server misses the peers", || async {
+        Ok(server.log_tail().contains("keeps its peers").then_some(()))
     })
     .await?;
     objects.put(&map, record);
@@ -457,7 +452,7 @@ async fn a_deleted_secret_is_restored_or_stops_the_next_pod_but_is_never_made_an
         })
         .await?;
     }
-    sidecar.stop(Signal::SIGTERM).await?;
+    server.stop(Signal::SIGTERM).await?;
 
     for (path, remedy) in [
         (&ca, "patch configmap"),
@@ -474,7 +469,7 @@ async fn a_deleted_secret_is_restored_or_stops_the_next_pod_but_is_never_made_an
         set_up().await?;
     }
     assert_eq!(published("ca.crt"), first_ca);
-    assert!(std::fs::read_to_string(machine.folder.join("out/server.toml"))?.contains("peer-west"));
+    assert!(std::fs::read_to_string(machine.folder.join("out/peers.json"))?.contains("west"));
 
     // The operator asks for a new CA.
     objects.delete(&ca);

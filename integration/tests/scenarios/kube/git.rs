@@ -1,5 +1,7 @@
 //! The chart's values connect two clusters and part them again, without a command. Their CAs change. The test plays their API servers.
 
+mod declarations;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -27,23 +29,61 @@ struct Site<'a> {
     cluster: &'a Cluster,
     objects: Arc<Objects>,
     machine: Machine<'a>,
+    /// A node without the server.
+    spare: Machine<'a>,
 }
 
 impl<'a> Site<'a> {
-    fn new(cluster: &'a Cluster) -> Self {
+    fn new(cluster: &'a Cluster, flags: &str) -> Self {
         let (name, id) = (cluster.name(), cluster.id());
         let address: SocketAddr = format!("172.30.{id}.1:8001").parse().unwrap();
         let objects = Arc::new(Objects::of(cluster.nodes()));
         let list = json!({"metadata": {}, "items": []});
         objects.put(CONNECTIONS, list);
         serve(cluster.router_netns(), address, Arc::clone(&objects)).unwrap();
-        let flags = format!("--cluster {name} --cluster-id {id} --pod-cidr 10.{id}.0.0/16");
-        let machine = Machine::new(cluster.node(0), address, &flags);
+        let flags = format!("--cluster {name} --cluster-id {id} --pod-cidr 10.{id}.0.0/16 {flags}");
+        let [machine, spare] =
+            [0, 1].map(|place| Machine::new(cluster.node(place), address, flags.trim()));
         Self {
             cluster,
             objects,
             machine,
+            spare,
         }
+    }
+
+    /// A field of its entry for `peer`, as the server has last read it from the Secret.
+    fn stored(&self, peer: &str, field: &str) -> anyhow::Result<String> {
+        let cached: Value =
+            serde_json::from_slice(&std::fs::read(self.machine.folder.join("out/peers.json"))?)?;
+        Ok(cached[peer][field].as_str().unwrap_or_default().to_owned())
+    }
+
+    /// Gives it a CA. Returns the entry that `clustermesh connect` would write for it in the cluster `other`.
+    async fn certify(&self, other: &str) -> anyhow::Result<Value> {
+        let (now, entry) = (SystemTime::now(), self.entry());
+        let ca = Authority::create("first", now)?;
+        self.put_secret(
+            "clustermesh-ca",
+            &[("ca.crt", &ca.certificate), ("ca.key", &ca.key)],
+        )
+        .await;
+        let subject = Subject::new(Profile::Peer, other, other);
+        let issued = Authority::load(&ca)?.issue(None, subject, now, CA_LIFE)?;
+        Ok(json!({
+            "id": entry["clusterID"], "podCidrs": entry["podCIDRs"], "endpoints": entry["endpoints"],
+            "ca": ca.certificate, "certificate": issued.certificate, "key": issued.key
+        }))
+    }
+
+    /// Declares `peer` by a ClusterConnection, whose key does not follow from this cluster's present CA.
+    fn declare(&self, other: &Self, peer: &mut Value) {
+        let mut spec = other.entry();
+        (spec["ca"], spec["certificate"]) = (peer["ca"].clone(), peer["certificate"].clone());
+        peer["declared"] = true.into();
+        let object = json!({"metadata": {"name": other.cluster.name()}, "spec": spec});
+        self.objects
+            .put(CONNECTIONS, json!({"metadata": {}, "items": [object]}));
     }
 
     /// Its entry in the value `peers`.
@@ -114,7 +154,7 @@ impl<'a> Site<'a> {
 async fn values_connect_two_clusters_and_remove_only_their_own_peers() {
     let config = LabConfig::two_by_two().unwrap();
     let lab = Lab::build(config).await.unwrap();
-    let [a, b] = [0, 1].map(|place| Site::new(lab.cluster(place)));
+    let [a, b] = [0, 1].map(|place| Site::new(lab.cluster(place), ""));
     let (ca, ca_key) = shared_ca().unwrap();
     let secret = "clustermesh-shared-ca";
     a.put_secret(secret, &[("ca.crt", &ca), ("ca.key", &ca_key)])
@@ -174,35 +214,13 @@ async fn values_connect_two_clusters_and_remove_only_their_own_peers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotations_and_renewals_reach_the_secrets_and_outlast_the_pods() -> anyhow::Result<()> {
     let lab = Lab::build(LabConfig::two_by_two()?).await?;
-    let [a, b] = [0, 1].map(|place| Site::new(lab.cluster(place)));
+    let [a, b] = [0, 1].map(|place| Site::new(lab.cluster(place), ""));
     let now = SystemTime::now();
     for (site, other) in [(&a, &b), (&b, &a)] {
-        let ca = Authority::create("first", now)?;
-        site.put_secret(
-            "clustermesh-ca",
-            &[("ca.crt", &ca.certificate), ("ca.key", &ca.key)],
-        )
-        .await;
         site.apply(site.cluster.name(), &json!({})).await;
-        // As `clustermesh connect` writes it.
-        let (name, entry) = (other.cluster.name(), site.entry());
-        let issued = Authority::load(&ca)?.issue(
-            None,
-            Subject::new(Profile::Peer, name, name),
-            now,
-            CA_LIFE,
-        )?;
-        let peer = json!({
-            "id": entry["clusterID"], "podCidrs": entry["podCIDRs"], "endpoints": entry["endpoints"],
-            "ca": ca.certificate, "certificate": issued.certificate, "key": issued.key, "declared": name == "a"
-        });
-        // A has a ClusterConnection, whose key does not follow from its present CA.
-        if name == "a" {
-            let mut spec = entry;
-            (spec["ca"], spec["certificate"]) = (peer["ca"].clone(), peer["certificate"].clone());
-            let object = json!({"metadata": {"name": "b"}, "spec": spec});
-            a.objects
-                .put(CONNECTIONS, json!({"metadata": {}, "items": [object]}));
+        let mut peer = site.certify(other.cluster.name()).await?;
+        if other.cluster.name() == "a" {
+            other.declare(site, &mut peer);
         }
         other
             .put_secret(
@@ -222,7 +240,7 @@ async fn rotations_and_renewals_reach_the_secrets_and_outlast_the_pods() -> anyh
             for text in [
                 published,
                 file(&a, "controller/ca.crt")?,
-                file(&b, "out/peer-a.ca")?,
+                b.stored("a", "ca")?,
             ] {
                 anyhow::ensure!(Bundle::parse(&text)?.authorities == wanted, "{text}");
             }
@@ -239,7 +257,7 @@ async fn rotations_and_renewals_reach_the_secrets_and_outlast_the_pods() -> anyh
     let until_only_key = async |revoked: usize| {
         until("B revokes A's earlier key", || async {
             let serials = Bundle::parse(&file(&b, "out/ca.crt")?)?.revoked();
-            let present = Certificate::from_pem(&file(&a, "out/peer-b.crt")?)?;
+            let present = Certificate::from_pem(&a.stored("b", "certificate")?)?;
             anyhow::ensure!(
                 serials.len() == revoked && !serials.contains(&present.serial),
                 "{serials:?}"
@@ -279,7 +297,7 @@ async fn rotations_and_renewals_reach_the_secrets_and_outlast_the_pods() -> anyh
         std::fs::remove_dir_all(site.machine.folder.join("out"))?;
     }
     let of_b = b.start().await;
-    assert!(Certificate::from_pem(&file(&b, "out/peer-a.crt")?)?.is_signed_by(&last));
+    assert!(Certificate::from_pem(&b.stored("a", "certificate")?)?.is_signed_by(&last));
     let of_a = a.start().await;
     a.until_peers(&[("b", true)]).await;
     b.until_peers(&[("a", true)]).await;

@@ -137,7 +137,7 @@ impl Desk {
     async fn client(&self, address: SocketAddr) -> Client {
         let config = ClientConfig {
             endpoints: vec![format!("https://{address}")],
-            tls: Some(self.operator()),
+            tls: Some(self.operator().into()),
             server_name: None,
         };
         let client = Client::new(&config).unwrap();

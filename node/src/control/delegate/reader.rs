@@ -160,7 +160,7 @@ impl Reader {
         let mut endpoints = access.endpoints.clone();
         ensure!(!endpoints.is_empty(), "its servers only dial out");
         endpoints.shuffle(&mut rand::rng());
-        let own = config.client().tls.context("this VM has no certificate")?;
+        let own = config.tls_files().context("this VM has no certificate")?;
         let dir = super::tls_dir(&config.state_dir);
         let files = TlsPaths {
             ca: dir.join(format!("{}.ca", self.peer)),
@@ -178,7 +178,7 @@ impl Reader {
         written.with_context(|| format!("cannot write certificates to {}", dir.display()))?;
         Ok(Client::new_delegate(&ClientConfig {
             endpoints,
-            tls: Some(files),
+            tls: Some(files.into()),
             server_name: access.server_name.clone(),
         })?)
     }

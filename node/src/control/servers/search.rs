@@ -5,17 +5,15 @@ use std::path::Path;
 
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::Node;
+use clustermesh_client::locator::{Leads, Locator};
 use clustermesh_client::probe_servers;
 use clustermesh_node_core::membership::Learnt;
 use clustermesh_rpc::v1::agent_watch_response::Message;
-use rand::seq::SliceRandom as _;
 use tracing::debug;
 
 use crate::base::config::Config;
 use crate::control::record_cache;
 
-/// Addresses of nodes that one round probes.
-const ADDRESSES_PER_ROUND: usize = 64;
 /// Rounds for which a command waits.
 const ROUNDS_MAX: usize = 8;
 
@@ -24,7 +22,7 @@ const ROUNDS_MAX: usize = 8;
 pub(super) struct Search {
     /// The nodes' addresses; `None` until the record cache is read.
     nodes: Option<Vec<IpAddr>>,
-    untried: Vec<IpAddr>,
+    locator: Locator,
 }
 
 impl Search {
@@ -32,7 +30,7 @@ impl Search {
     pub(super) fn among(nodes: Vec<IpAddr>) -> Self {
         Self {
             nodes: (!nodes.is_empty()).then_some(nodes),
-            untried: Vec::new(),
+            locator: Locator::default(),
         }
     }
 
@@ -40,7 +38,7 @@ impl Search {
     pub(super) async fn all_rounds(mut self, config: &Config, learnt: &Learnt) -> Vec<String> {
         for _ in 0..ROUNDS_MAX {
             let answering = self.round(config, learnt).await;
-            if !answering.is_empty() || self.untried.is_empty() {
+            if !answering.is_empty() || self.locator.has_tried_all() {
                 return answering;
             }
         }
@@ -60,14 +58,25 @@ impl Search {
             let read = tokio::task::spawn_blocking(move || cached_nodes(&folder, &cluster));
             self.nodes = read.await.ok();
         }
-        if self.untried.is_empty() {
-            self.untried = self.nodes.clone().unwrap_or_default();
-            // All members search at the same time, and must not all probe the same nodes.
-            self.untried.shuffle(&mut rand::rng());
-        }
-        let rest = self.untried.len().saturating_sub(ADDRESSES_PER_ROUND);
-        let mut urls = learnt.candidates_on(&self.untried.split_off(rest));
-        urls.retain(|url| !known.contains(url));
+        let leads = Leads {
+            nodes: self.nodes.clone().unwrap_or_default(),
+            ..Leads::default()
+        };
+        self.follow(config, learnt, leads).await
+    }
+
+    /// Returns the URLs, apart from the known ones, at which `leads` find a server.
+    pub(super) async fn follow(
+        &mut self,
+        config: &Config,
+        learnt: &Learnt,
+        mut leads: Leads,
+    ) -> Vec<String> {
+        leads.ports = learnt.ports();
+        // A member trusts the nodes of its own cluster with the choice of addresses.
+        let urls = self.locator.candidates(leads, <[String]>::to_vec).await;
+        let known = learnt.candidates();
+        let urls = Vec::from_iter(urls.into_iter().filter(|url| !known.contains(url)));
         probe(config, &urls).await
     }
 }

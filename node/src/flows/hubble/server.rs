@@ -75,7 +75,7 @@ pub fn start_without_flows(feature: &FlowsFeature, drain: &Drain) -> anyhow::Res
 
 /// Returns `None` if the port stays closed.
 fn port_tls(config: &Config) -> anyhow::Result<Option<ServerTls>> {
-    Ok(match config.client().tls {
+    Ok(match config.tls_files() {
         _ if config.section::<Hubble>().port == 0 => None,
         Some(paths) => Some(ServerTls::load(paths)?),
         None => {

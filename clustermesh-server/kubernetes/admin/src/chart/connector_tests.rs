@@ -33,7 +33,7 @@ fn connectors_replace_every_daemon_set_and_have_nothing_of_their_node() {
     assert_eq!(container["securityContext"]["capabilities"], capabilities);
     let name = format!(
         "--server-name={}",
-        clustermesh_kubernetes_core::peers::server_name("main")
+        clustermesh_api::peer_secret::server_name("main")
     );
     assert!(container["args"].as_array().unwrap().contains(&name.into()));
     let dns = spec("Service", "clustermesh-dns");

@@ -1,6 +1,6 @@
 //! The values by which Git alone builds and removes a mesh.
 
-use clustermesh_kubernetes_core::peers::shared_ca_name;
+use clustermesh_api::peer_secret::shared_ca_name;
 use serde_json::{Value, json};
 
 use super::*;

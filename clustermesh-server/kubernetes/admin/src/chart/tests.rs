@@ -182,7 +182,7 @@ fn the_servers_pod_may_read_an_outside_spiffe_ca_and_follows_it() {
     let text = set(&["spiffe.enabled=true", "spiffe.caSecret=theirs", issuer]).unwrap();
     assert!(text.contains(r#"resourceNames: ["theirs", clustermesh-spiffe-jwt]"#));
     assert!(text.contains("- --spiffe-jwt-issuer=https://id.example.net/east\n"));
-    assert_eq!(text.matches("- --spiffe-ca-secret=theirs\n").count(), 2);
+    assert_eq!(text.matches("- --spiffe-ca-secret=theirs\n").count(), 1);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The kind `ClusterConnection`. It has no secrets: each cluster makes the key of its certificate from that of its CA
 //! ([`connection_key`](crate::certificates::connection_key)).
 
-use clustermesh_kubernetes_core::peers::Peer;
+use clustermesh_api::peer_secret::Peer;
 use ipnetwork::IpNetwork;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use k8s_openapi::{Metadata, NamespaceResourceScope, Resource};

@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
+use clustermesh_api::peer_secret::Peer;
 use clustermesh_api::reach::{Access, Via};
-use clustermesh_kubernetes_core::peers::{Facts, Peer};
+use clustermesh_kubernetes_core::peers::Facts;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -12,9 +12,9 @@ use ipnetwork::IpNetwork;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 use kube::ResourceExt as _;
-use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use crate::chart;
 use crate::cluster::{SERVER_CLUSTER_ID, SERVER_LABEL, internal_addresses, pod_cidrs};
@@ -221,14 +221,8 @@ fn identity(survey: &Survey, plan: &mut Plan) -> u64 {
     let id = match earlier.filter(|(earlier, _)| *earlier == name) {
         Some((_, id)) => plan.choose("cluster.id", id, KEPT),
         None => {
-            let hash = digest(&SHA256, name.as_bytes());
-            let id = hash
-                .as_ref()
-                .iter()
-                .map(|byte| u64::from(*byte))
-                .sum::<u64>()
-                % 255
-                + 1;
+            let hash = Sha256::digest(name.as_bytes());
+            let id = hash.iter().map(|byte| u64::from(*byte)).sum::<u64>() % 255 + 1;
             plan.choose(
                 "cluster.id",
                 id,

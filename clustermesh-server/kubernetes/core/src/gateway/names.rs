@@ -3,6 +3,7 @@
 use clustermesh_api::manifest::Reference;
 use clustermesh_api::names::check_dns_subdomain;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sha2::{Digest as _, Sha256};
 
 /// Begins the names of the manifests of Gateways and of their Secrets.
 pub const PREFIX: &str = "gateway.";
@@ -51,9 +52,8 @@ pub fn hashed(readable: &str, identity: &str) -> String {
 }
 
 pub fn digest(text: &str) -> u64 {
-    let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+    let digest = Sha256::digest(text);
     digest
-        .as_ref()
         .first_chunk()
         .map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }

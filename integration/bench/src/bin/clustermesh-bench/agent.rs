@@ -40,7 +40,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     } = arguments;
     let config = ClientConfig {
         endpoints: vec![endpoint],
-        tls: Some(TlsPaths { ca, cert, key }),
+        tls: Some(TlsPaths { ca, cert, key }.into()),
         server_name: None,
     };
     println!("{}", memory::of_agent(&config, remote_pods_max).await?);

@@ -15,7 +15,7 @@ use super::{MESH, kubernetes_of};
 const QUIET: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_sidecar_sends_no_requests_and_reports_an_unusable_volume() -> Result<()> {
+async fn an_idle_pod_sends_no_requests_and_reports_an_unusable_volume() -> Result<()> {
     let lab = Lab::build(LabConfig::one_cluster(1)?).await?;
     let volume = lab.cluster(0).node(0).folder().join("unmounted");
     let flags = format!("--snapshots {}", volume.display());
@@ -29,7 +29,7 @@ async fn an_idle_sidecar_sends_no_requests_and_reports_an_unusable_volume() -> R
         &machine.folder.join("log"),
     )?;
 
-    until("the sidecar sends no request", || async {
+    until("the pod sends no request", || async {
         objects.1.requests.lock().unwrap().clear();
         sleep(QUIET).await;
         let requests = objects.1.requests.lock().unwrap().clone();
@@ -40,7 +40,7 @@ async fn an_idle_sidecar_sends_no_requests_and_reports_an_unusable_volume() -> R
 
     let secret = json!({"metadata": {"name": "clustermesh-next-ca"}, "data": {}});
     objects.put(&format!("{MESH}/secrets/clustermesh-next-ca"), secret);
-    until("a watch wakes the sidecar", || async {
+    until("a watch wakes the server", || async {
         Ok(machine
             .folder
             .join("out/next-ca.crt")

@@ -41,7 +41,7 @@ async fn join(url: &str, token: &JoinToken, folder: &Path, number: usize) -> Res
     let member = enrol(&asking, &files).await?;
     let client = Client::new(&ClientConfig {
         endpoints: member.servers,
-        tls: Some(files),
+        tls: Some(files.into()),
         server_name: None,
     })?;
     // All come from one address, so each has a tunnel address, as behind NAT.

@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clustermesh_kubernetes_admin::cluster::{BACKOFF, FIRST_PAUSE};
 use clustermesh_process::Backoff;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::tick::tick;
@@ -17,26 +16,41 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use kube::runtime::watcher::{Config, Event, watcher};
 use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::faults::clearing_when_stable;
-use crate::watch::{NOT_FOUND, describe};
+use crate::calls::{BACKOFF, FIRST_PAUSE, NOT_FOUND, describe};
 
 /// Work runs this often without a change, in case that it has an input that nothing watches.
-pub(crate) const RESYNC_INTERVAL: Duration = Duration::from_mins(30);
+pub const RESYNC_INTERVAL: Duration = Duration::from_mins(30);
 const WORK_TIMEOUT: Duration = Duration::from_mins(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Each watch costs one request in this time. A dead connection is given up shortly after it.
 const WATCH_SECONDS: u32 = 210;
 /// A Node has tens of kilobytes, and a sidecar has little memory.
 const PAGE_OBJECTS: u32 = 100;
+/// Work without an end, such as a watch, has recovered once it has run for this long.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 const FILES_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Has an item at its start, and after each change.
-pub(crate) type Changes = BoxStream<'static, ()>;
+/// Has an item after each change.
+pub type Changes = BoxStream<'static, ()>;
+
+/// Awaits `work`, and clears `step` if that lasts.
+pub async fn clearing_when_stable<T>(step: &Step, work: impl Future<Output = T>) -> T {
+    let clear = async {
+        sleep(STABLE_AFTER).await;
+        step.clear();
+        std::future::pending().await
+    };
+    tokio::select! {
+        done = work => done,
+        never = clear => never,
+    }
+}
 
 /// The events of the object `name`, or of all objects. `None` stands for a failure, after which events may be missing for a time.
-pub(crate) fn events<K>(api: Api<K>, name: Option<&str>) -> BoxStream<'static, Option<Event<K>>>
+pub fn events<K>(api: Api<K>, name: Option<&str>) -> BoxStream<'static, Option<Event<K>>>
 where
     K: Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static,
 {
@@ -86,7 +100,7 @@ where
 }
 
 /// Changes of the object `name`, or of all objects. Each failure counts as one, so a refused watch becomes a poll.
-pub(crate) fn of_objects<K>(api: Api<K>, name: Option<&str>) -> Changes
+pub fn of_objects<K>(api: Api<K>, name: Option<&str>) -> Changes
 where
     K: Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static,
 {
@@ -98,7 +112,7 @@ where
 }
 
 /// Changes of the files in `folder` whose names are wanted.
-pub(crate) fn of_files(folder: PathBuf, is_wanted: fn(&str) -> bool) -> Changes {
+pub fn of_files(folder: PathBuf, is_wanted: fn(&str) -> bool) -> Changes {
     let stamps = move || {
         let files = std::fs::read_dir(&folder).into_iter().flatten().flatten();
         let files = files.filter(|file| file.file_name().to_str().is_some_and(is_wanted));
@@ -116,8 +130,14 @@ pub(crate) fn of_files(folder: PathBuf, is_wanted: fn(&str) -> bool) -> Changes 
     .boxed()
 }
 
+/// Changes of a value in this process.
+pub fn of_value<T: Send + Sync + 'static>(value: watch::Receiver<T>) -> Changes {
+    let next = async |mut value: watch::Receiver<T>| Some((value.changed().await.ok()?, value));
+    stream::unfold(value, next).boxed()
+}
+
 /// Paces one piece of work, and reports its failures.
-pub(crate) struct Reconciler {
+pub struct Reconciler {
     step: Step,
     period: Duration,
     changes: SelectAll<Changes>,
@@ -163,7 +183,7 @@ impl Reconciler {
 mod tests {
     use std::cell::Cell;
 
-    use clustermesh_kubernetes_admin::replace::replace;
+    use clustermesh_process::files::install;
 
     use super::*;
 
@@ -187,7 +207,7 @@ mod tests {
             for (name, failing, expected) in [("other", 0, 0), ("wanted", 0, 1), ("wanted", 3, 4)] {
                 rounds.set(0);
                 failures.set(failing);
-                replace(&folder.path().join(name), b"", 0o600).unwrap();
+                install(&folder.path().join(name), b"", 0o600).unwrap();
                 sleep(Duration::from_mins(1)).await;
                 assert_eq!(rounds.get(), expected, "{name}, {failing} failures");
             }
