@@ -154,7 +154,7 @@ impl EgressFeature {
         };
         node.settings.set_flag(CONFIG_EGRESS, !entries.is_empty())?;
         let config = node.config.section::<Egress>().into_owned();
-        let was_ready = inner.service.is_ready;
+        let (was_ready, was_fenced) = (inner.service.is_ready, inner.stored.is_fenced);
         let feature = Self {
             log: Export {
                 path: node.config.state_dir.join(LOG_DIR).join(LOG_FILE),
@@ -176,6 +176,7 @@ impl EgressFeature {
             duty: watch::Sender::new(None),
         };
         feature.publish_report(&feature.lock());
+        feature.set_fenced(was_fenced);
         // The connections of an earlier run go on.
         let was_gateway = was_ready || !feature.node.maps.sources.is_empty()?;
         feature.set_fast(was_gateway && feature.may_be_fast())?;
@@ -271,7 +272,13 @@ impl EgressFeature {
         inner.is_fenced = is_fenced;
         inner.is_due = true;
         self.metrics.fenced.set(is_fenced.into());
-        let addresses = self.shared();
+        // After a restart, there is no duty yet.
+        let has_duty = self.duty.borrow().is_some();
+        let addresses = if has_duty {
+            self.shared()
+        } else {
+            inner.sharable.clone()
+        };
         let cause = format!(
             "neither a server nor most other nodes answer this egress gateway, so it gives up {addresses:?}"
         );
@@ -325,6 +332,7 @@ impl EgressFeature {
             taken: inner.taken.clone(),
             sharable: inner.sharable.clone(),
             drains: inner.drains,
+            is_fenced: inner.is_fenced,
         };
         if stored == inner.stored {
             return;

@@ -31,7 +31,7 @@ pub async fn run(egress: Arc<EgressFeature>, gateway: Arc<Gateway>, drain: Drain
     let started = Instant::now();
     let ms = |at: Instant| clock::millis(at.saturating_duration_since(started));
     let interval_ms = node.config.node_probe_interval_ms;
-    let (mut lease, mut silence) = (Lease::default(), Silence::default());
+    let (mut lease, mut silence) = (Lease::new(egress.lock().is_fenced), Silence::default());
     let mut needed_since_ms = None;
     let mut checks = ticks::after_changes(CHECK_EVERY);
     loop {

@@ -192,8 +192,13 @@ async fn a_gateway_that_is_cut_off_has_no_address_that_others_may_take() {
     assert_eq!(given(), [] as [IpAddr; 0]);
     // It still asks the server.
     assert!(egress.needs_lease());
+    let next_run =
+        || EgressFeature::take_over(fixture.node.clone(), &mut Registry::default()).unwrap();
+    let restarted = next_run();
+    assert!(restarted.lock().is_fenced && restarted.findings.has(&EGRESS_GATEWAY_FENCED));
     assert!(egress.set_fenced(false));
     assert_eq!(given(), [address]);
+    assert!(!next_run().lock().is_fenced);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -25,6 +25,9 @@ pub struct KnownEgress {
     /// The gateway is being drained.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub drains: bool,
+    /// The gateway has given up its shared addresses. Another one may have them, whatever the cached records say.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_fenced: bool,
 }
 
 /// An entry of the map, without its gateway.

@@ -18,7 +18,7 @@ const OFF_MS: u64 = 30_000;
 // A gateway needs a moment to notice, and to give the addresses up.
 const _: () = assert!(LEASE_MS + 2_000 < EGRESS_FENCE_SECONDS * 1_000);
 
-/// The right to shared addresses. A gateway has it from the start, because its agent may have been away for a moment only.
+/// The right to shared addresses. A gateway keeps it over a restart, because its agent may have been away for a moment only.
 #[derive(Debug, Default)]
 pub struct Lease {
     /// Time since which servers answer again.
@@ -27,6 +27,15 @@ pub struct Lease {
 }
 
 impl Lease {
+    /// Continues the lease of the agent's last run.
+    #[must_use]
+    pub const fn new(is_lost: bool) -> Self {
+        Self {
+            back_since_ms: None,
+            is_lost,
+        }
+    }
+
     /// Returns whether the gateway may have the addresses now. `answered_ms` is the time of the last heartbeat that a server
     /// has answered. `is_alone` says whether too few other nodes answer. `has_records` is true while the record stream
     /// works: it may reconnect later than the session, and old records may still name this gateway.
@@ -79,6 +88,14 @@ impl Silence {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lease_that_the_last_run_has_lost_returns_only_with_the_records() {
+        let mut lease = Lease::new(true);
+        assert!(!lease.judge(0, 0, false, || false));
+        assert!(!lease.judge(BACK_MS, BACK_MS, true, || false));
+        assert!(lease.judge(2 * BACK_MS, 2 * BACK_MS, true, || false));
+    }
 
     #[test]
     fn a_gateway_that_is_cut_off_gives_shared_addresses_up_until_servers_answer_again() {
