@@ -115,9 +115,6 @@ async fn run_once(config: Config) -> anyhow::Result<()> {
     if !trigger.drain(DRAIN_DEADLINE).await {
         warn!("some tasks did not end in time");
     }
-    if let Err(error) = handles.workloads.store() {
-        warn!(%error, "cannot store the workloads; a start without the server would use an older list");
-    }
     handles.node.files.flush();
     info!("stopped; programs and maps stay, traffic goes on");
     ended

@@ -9,6 +9,7 @@ mod ledger;
 mod record_cache;
 pub(crate) mod relabel;
 pub(crate) mod reload;
+mod retained;
 pub(crate) mod selection;
 pub mod servers;
 pub(crate) mod session;

@@ -143,10 +143,12 @@ impl GatewayFeature {
                 }
                 policies.read(model, is_new);
                 senders.read(&self.node, model);
-                (state, served.backends(model))
+                // The proxy may have what the cache lacks. It gets no entries of any source before this one has published.
+                let is_partial = served.lacks_secrets || model.awaits_own_records();
+                (!is_partial || !model.is_provisional()).then(|| (state, served.backends(model)))
             });
             // The end of a listing wakes this task again.
-            let Some((state, backends)) = read else {
+            let Some((state, backends)) = read.flatten() else {
                 continue;
             };
             self.is_policed

@@ -5,7 +5,6 @@ mod addresses;
 mod conntrack;
 mod denials;
 mod dns;
-mod earlier;
 mod feature;
 mod fqdn;
 pub(crate) mod host;
@@ -130,8 +129,8 @@ struct Inner {
     audited_grants: BTreeMap<u32, Vec<Grant>>,
     /// The identities that use mTLS; `None` until those behind the entries in the maps are known.
     members: Option<Members>,
-    /// Policies from the state directory, until the records have been read.
-    stored: PolicyRecords,
+    /// The policies of the last pass; `None` before the first one.
+    policies: Option<PolicyRecords>,
 }
 
 /// Keeps the policies of an identity in the kernel while its first pod is being added.
@@ -157,11 +156,6 @@ impl PolicyFeature {
     fn take_over(node: Node, metrics: PolicyMetrics) -> anyhow::Result<Self> {
         let inner = Inner {
             tables: Shared::new(read(&node.maps)?),
-            stored: PolicyRecords {
-                is_enforced_for_node: node.config.policies_for_node,
-                is_enforced_to_node: node.config.egress_policies_for_node,
-                ..state::load(&node.files)?
-            },
             ..Inner::default()
         };
         node.settings
@@ -186,9 +180,9 @@ impl PolicyFeature {
             denials: parking_lot::Mutex::default(),
             refusals: parking_lot::Mutex::default(),
         };
-        keeper.hold_to_earlier()?;
-        let earlier = keeper.earlier_records();
-        keeper.local().earlier = Some(Box::new(earlier));
+        if !keeper.is_audit() {
+            keeper.limit_names_by_dns_rules();
+        }
         Ok(keeper)
     }
 

@@ -9,6 +9,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use clustermesh_api::etcd::mvcc::KeyValue;
+use clustermesh_rpc::v1::agent_watch_response::Message;
+use clustermesh_rpc::v1::{Listing, StreamStart};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns};
 
@@ -26,6 +29,45 @@ fn ip(arguments: &str) {
         .unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "ip {arguments}: {error}");
+}
+
+/// Returns a record cache with a workload, its identity and another node.
+fn cached_records() -> Vec<u8> {
+    let workload = r#"{"apiVersion":"clustermesh.io/v1","kind":"Workload","spec":{},"status":{"identity":65836},
+        "metadata":{"namespace":"shop","name":"web-0","labels":{"app":"web"}}}"#;
+    let labels =
+        "k8s:app=web;k8s:io.cilium.k8s.policy.cluster=east;k8s:io.kubernetes.pod.namespace=shop;";
+    let node = r#"{"Name":"e2","Cluster":"east","ClusterID":1,"IPAddresses":[{"Type":"InternalIP","IP":"192.0.2.2"}]}"#;
+    let records = [
+        ("clustermesh.io/workloads/v1/shop/web-0", workload),
+        ("cilium/state/identities/v1/id/65836", labels),
+        ("cilium/state/nodes/v1/east/e2", node),
+    ];
+    let kvs = records.map(|(key, value)| KeyValue {
+        key: key.into(),
+        value: value.into(),
+        ..KeyValue::default()
+    });
+    let start = Message::Start(StreamStart {
+        store_id: 1,
+        cluster: "east".to_owned(),
+        full_listing: true,
+        ..StreamStart::default()
+    });
+    let listing = Message::Listing(Listing {
+        kvs: kvs.into(),
+        last: true,
+        ..Listing::default()
+    });
+    let mut log = Vec::new();
+    for message in [start, listing] {
+        let mut body = Vec::new();
+        message.encode(&mut body);
+        log.extend(u32::try_from(body.len()).unwrap().to_le_bytes());
+        log.extend(crc32c::crc32c(&body).to_le_bytes());
+        log.extend(body);
+    }
+    log
 }
 
 /// Namespaces `host` and `pod`, a BPF file system and an agent; removed at the end.
@@ -71,9 +113,8 @@ impl Machine {
         let facts = r#"{"cluster_id":1,"max_connected_clusters":255,"pod_cidr_v4":"10.1.0.0/24",
             "pod_cidr_v6":"fd00:1::/64","cluster_pod_cidrs":["10.1.0.0/16"]}"#;
         fs::write(machine.path("state/node.json"), facts).unwrap();
-        let workloads =
-            r#"[{"namespace":"shop","name":"web-0","labels":{"app":"web"},"identity":65836}]"#;
-        fs::write(machine.path("state/workloads.json"), workloads).unwrap();
+        fs::write(machine.path("state/store.json"), "1").unwrap();
+        fs::write(machine.path("state/records.log"), cached_records()).unwrap();
         machine
     }
 
@@ -112,6 +153,15 @@ impl Machine {
         while !self.node(&["status"]).output().unwrap().status.success() {
             assert!(Instant::now() < deadline, "the agent does not answer");
         }
+    }
+
+    /// Waits until all features have applied the cached records.
+    fn until_replayed(&self) {
+        until("the agent does not apply the cached records", || {
+            let status = self.node(&["status", "-o", "json"]).output().unwrap();
+            let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
+            status["applied"][0]["cluster"] == "east"
+        });
     }
 
     fn kill(&mut self) {
@@ -344,6 +394,7 @@ fn nothing_of_a_pod_passes_before_its_program_is_attached() {
 fn a_restart_without_a_server_keeps_the_hosts_routes_to_peers_pods() {
     let mut machine = Machine::new();
     machine.start();
+    machine.until_replayed();
     machine.kill();
     // An agent that had listed another cluster's nodes leaves such a route.
     let host = machine.host.clone();
@@ -354,6 +405,7 @@ fn a_restart_without_a_server_keeps_the_hosts_routes_to_peers_pods() {
         "-n {host} route change 10.1.0.0/16 dev cm_host proto 88 scope link mtu 1300"
     ));
     machine.start();
+    machine.until_replayed();
     let routes = Command::new("ip")
         .args(["-n", &host, "route", "show", "dev", "cm_host"])
         .output()
@@ -404,6 +456,10 @@ fn a_del_queued_while_the_agent_runs_is_carried_out_and_one_before_an_add_is_dro
 #[test]
 fn the_service_manager_hears_of_the_local_api_and_the_page_of_what_is_missing() {
     let mut machine = Machine::new();
+    // A restarted agent is not ready by its cache alone.
+    machine.start();
+    machine.until_replayed();
+    machine.kill();
     let manager = std::os::unix::net::UnixDatagram::bind(machine.path("notify")).unwrap();
     manager.set_read_timeout(Some(START_WAIT)).unwrap();
     let agent = machine

@@ -9,7 +9,7 @@ use clustermesh_api::manifest::{
 use ipnetwork::IpNetwork;
 
 use crate::announce::Announced;
-use crate::policy::{CiliumRules, PolicyName, Rules, Subject, TierSpec};
+use crate::policy::{CiliumRules, PolicyName, PolicyRecords, Rules, Subject, TierSpec};
 use crate::records::{
     AddressOwner, ClusterConfig, ClusterName, EndpointGroup, NodeRecord, PodName,
     ServiceDeclaration, ServiceName, SliceRecord, WorkloadDeclaration, WorkloadName,
@@ -177,4 +177,26 @@ pub enum Change {
     Announced(Announced),
     /// A record that says nothing to the kernel (canary, heartbeat, session …).
     Nothing,
+}
+
+impl Change {
+    /// Adds this record of a listing to the policies, if it is of a kind that a node retains.
+    pub fn add_to(self, records: &mut PolicyRecords) {
+        match self {
+            Self::Policy { policy, spec } => records.policies.extend(spec.map(|of| (policy, of))),
+            Self::CiliumPolicy { policy, rules } => {
+                records.cilium.extend(rules.map(|of| (policy, of)));
+            }
+            Self::ClusterPolicy { policy, spec } => {
+                records.tiers.extend(spec.map(|of| (policy, of)));
+            }
+            Self::CidrGroup { name, group } => {
+                Arc::make_mut(&mut records.groups).extend(group.map(|of| (name, *of)));
+            }
+            Self::Identity { identity, subject } => {
+                records.subjects.extend(subject.map(|of| (identity, *of)));
+            }
+            _ => {}
+        }
+    }
 }

@@ -136,6 +136,8 @@ pub struct Model {
     retained: Retained,
     refused: Refused,
     listing: bool,
+    /// See [`Self::is_provisional`].
+    is_provisional: bool,
     /// Each listing numbers the sources anew.
     listings: u64,
     services_changed: bool,
@@ -197,6 +199,7 @@ impl Model {
             retained: Retained::default(),
             refused: Refused::default(),
             listing: true,
+            is_provisional: false,
             listings: 0,
             map_scale: 1,
             services_changed: false,
@@ -255,6 +258,7 @@ impl Model {
         self.refused = Refused::default();
         self.enforcement.begin_listing();
         self.listing = true;
+        self.is_provisional = false;
         self.listings += 1;
     }
 
@@ -287,11 +291,18 @@ impl Model {
         !self.listing
     }
 
+    /// True if the records are from the node's cache, while its kernel and its other processes still hold what a server has
+    /// sent. They may hold more than the cache, which has no secrets.
+    #[must_use]
+    pub const fn is_provisional(&self) -> bool {
+        self.is_provisional
+    }
+
     /// True if the kernel keeps nothing that the records do not name. Then unwanted entries may be removed elsewhere,
     /// too.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        !self.listing && self.held.is_empty() && self.kept_entries() == 0
+        !self.listing && !self.is_provisional && self.held.is_empty() && self.kept_entries() == 0
     }
 
     /// True if the store is known to be complete: kernel maps that are filled from it alone lack nothing that the

@@ -16,7 +16,6 @@ use crate::contract::lifecycle::Setup;
 use crate::contract::node::Node;
 use crate::control::conditions::ConditionMetrics;
 use crate::control::servers;
-use crate::control::workloads::Workloads;
 use crate::egress::EgressFeature;
 use crate::encryption::EncryptionFeature;
 use crate::endpoints::readiness::Prober;
@@ -40,7 +39,6 @@ pub(super) struct Handles {
     /// True if the start found programs of an earlier build, which run on other maps.
     pub(super) layout_changed: bool,
     pub(super) endpoints: Arc<Endpoints>,
-    pub(super) workloads: Arc<Workloads>,
     /// Features for whose devices the main loop attaches programs, or whose state it needs in reduced mode.
     pub(super) encryption: Arc<EncryptionFeature>,
     pub(super) egress: Arc<EgressFeature>,
@@ -111,16 +109,21 @@ impl Handles {
         for feature in FEATURES {
             (feature.open)(&mut setup).await?;
         }
+        let policy = node.features.get::<PolicyFeature>()?;
+        let layout_changed = matches!(takeover, Takeover::LayoutChanged { .. });
+        // The programs of an earlier layout go on enforcing the policies.
+        if !layout_changed {
+            policy.close_pods_in_new_maps()?;
+        }
         Ok(Self {
             datapath,
             netlink: handle,
             attach_mode,
-            layout_changed: matches!(takeover, Takeover::LayoutChanged { .. }),
+            layout_changed,
             endpoints,
-            workloads: Arc::new(Workloads::open(&node)?),
             encryption: node.features.get()?,
             egress: node.features.get()?,
-            policy: node.features.get()?,
+            policy,
             prober,
             queue: Arc::new(DelQueue::new(node.config.queue_dir())),
             client,

@@ -209,7 +209,7 @@ impl MainLoop {
     /// Follows signals, the underlay and the records until SIGTERM or SIGINT.
     pub(super) async fn follow(&mut self, drain: &Drain) -> anyhow::Result<()> {
         let mut facts = self.node.signals.facts.subscribe();
-        let mut synced = self.node.reconciler.synced.subscribe();
+        let mut ready = self.node.reconciler.ready.subscribe();
         let node = self.node.clone();
         let mut nodes = self.node.inputs.subscribe(&[Topic::Nodes]);
         let mut wireguard = self.wireguard.clone();
@@ -301,7 +301,7 @@ impl MainLoop {
                         }
                     }
                 }
-                Ok(_) = synced.wait_for(|synced| *synced), if self.sync_token.is_some() => {
+                Ok(_) = ready.wait_for(|is| *is), if self.sync_token.is_some() => {
                     self.sync_token = None;
                     // The kernel's type information and the first listing took much that is free now.
                     tokio::task::spawn_blocking(memory::give_back);
@@ -385,17 +385,9 @@ impl MainLoop {
             let over_entries = self.layout_changed || !model.actual().is_empty();
             self.node.reconciler.start(model)?;
             let Handles {
-                node,
-                endpoints,
-                workloads,
-                ..
+                node, endpoints, ..
             } = self.handles.clone();
             let input = node.inputs.track("identities", &[Topic::Workloads]);
-            spawn_until_drain(
-                drain,
-                "workloads",
-                relabel::store_workloads(&node, workloads),
-            );
             spawn_until_drain(drain, "relabel", relabel::run(node, endpoints, input));
             if !self.layout_changed {
                 self.activate().await?;
@@ -411,6 +403,7 @@ impl MainLoop {
                 over_entries,
                 self.heartbeats.watch("the record stream"),
             )?;
+            spawn_until_drain(drain, "state-files", follower.hold_revision_until_stored());
             drain.spawn("records", follower.run(drain.clone()));
             self.server_token = None;
         }

@@ -13,9 +13,9 @@ use super::changes;
 use super::handles::Handles;
 use super::local_api::AgentService;
 use crate::base::root_socket::serve_grpc;
-use crate::contract::inputs::Topic;
 use crate::control::cni::CniService;
 use crate::control::conditions::Collector;
+use crate::control::workloads::Workloads;
 use crate::control::{chaining, reload, servers, session, stale_addresses};
 use crate::endpoints::readiness;
 
@@ -30,22 +30,9 @@ pub(super) fn start(
     for feature in node.features.all() {
         feature.start(drain)?;
     }
-    // Rounds and the compiler do not wait for their files, but the reported revision does.
-    let mut stored = node
-        .inputs
-        .track("state-files", &[Topic::Policies, Topic::Egress]);
-    let files = Arc::clone(&node.files);
-    spawn_until_drain(drain, "state-files", async move {
-        loop {
-            stored.changed().await;
-            let pass = stored.begin();
-            files.flush();
-            stored.finish(pass);
-        }
-    });
     let cni = CniService {
         node: node.clone(),
-        workloads: Arc::clone(&handles.workloads),
+        workloads: Workloads::new(node.clone()),
         endpoints: Arc::clone(&handles.endpoints),
         queue: Arc::clone(&handles.queue),
     };

@@ -110,9 +110,10 @@ async fn publish(
                 };
                 served.retain(|vip| vip.is_bgp && feature.serves(vip));
                 let wanted = model.bgp_neighbors(&served, &held);
-                // A new store lacks neighbors and passwords that nobody has deleted.
+                // A new store lacks neighbors and passwords that nobody has deleted, and the cache lacks passwords.
                 let is_whole = model.has_bgp_neighbors() && wanted.values().all(Result::is_ok);
-                (is_whole || !model.is_distrusted()).then_some(wanted)
+                let may_lack = model.is_distrusted() || model.is_provisional();
+                (is_whole || !may_lack).then_some(wanted)
             })
         };
         let Some(wanted) = reconciler.read(read).flatten() else {

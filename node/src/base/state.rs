@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
 use clustermesh_node_core::lb::external::HostPort;
-use clustermesh_node_core::policy::Subject;
 use clustermesh_node_core::records::WorkloadName;
 use clustermesh_process::files::{PRIVATE, write_unsynced};
 use ipnetwork::IpNetwork;
@@ -24,10 +23,8 @@ use tracing::warn;
 const NODE_FILE: &str = "node.json";
 /// Endpoints and allocations.
 pub const ENDPOINTS_FILE: &str = "endpoints.json";
-/// Workloads, as ADD needs them.
-const WORKLOADS_FILE: &str = "workloads.json";
-/// Identities of the cluster's pods, as ADD needs them for new ones.
-const IDENTITIES_FILE: &str = "identities.json";
+/// The policies and labels that are in force although the store may lack them.
+pub(crate) const RETAINED_FILE: &str = "retained.json";
 /// The store from which the kernel's entries came.
 const STORE_FILE: &str = "store.json";
 /// The allocations of the cluster, for a store that loses them.
@@ -47,7 +44,7 @@ pub(crate) const KILL_SWITCH_FILE: &str = "kill-switch.json";
 /// The first agent creates it, and nothing writes to it.
 pub(crate) const LOCK_FILE: &str = "lock";
 /// The files that belong to no feature.
-pub const FILES: [&str; 12] = [
+pub const FILES: [&str; 11] = [
     clustermesh_process::generation::FENCES_FILE,
     HOST_RULES_FILE,
     MACHINE_RULES_FILE,
@@ -57,8 +54,7 @@ pub const FILES: [&str; 12] = [
     LEDGER_FILE,
     NODE_FILE,
     ENDPOINTS_FILE,
-    WORKLOADS_FILE,
-    IDENTITIES_FILE,
+    RETAINED_FILE,
     STORE_FILE,
 ];
 
@@ -156,25 +152,6 @@ impl StoredEndpoint {
 pub struct StoredEndpoints {
     pub ipam: Ipam,
     pub endpoints: Vec<StoredEndpoint>,
-}
-
-/// A workload as ADD needs it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredWorkload {
-    pub namespace: String,
-    pub name: String,
-    pub labels: std::collections::BTreeMap<String, String>,
-    pub identity: u32,
-    #[serde(default)]
-    pub has_sidecar: bool,
-}
-
-/// An identity of this cluster's pods, as ADD needs it for new ones.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredIdentity {
-    pub identity: u32,
-    /// All its labels.
-    pub subject: Subject,
 }
 
 /// The agent's files.
@@ -285,26 +262,6 @@ impl StateFiles {
             }
         }
         self.write(ENDPOINTS_FILE, endpoints)
-    }
-
-    /// Returns the workloads that were last known.
-    pub fn workloads(&self) -> Result<Vec<StoredWorkload>, StateError> {
-        Ok(read_intact(&self.dir.join(WORKLOADS_FILE))?.unwrap_or_default())
-    }
-
-    /// Stores the known workloads.
-    pub fn store_workloads(&self, workloads: &[StoredWorkload]) -> Result<(), StateError> {
-        self.write(WORKLOADS_FILE, &workloads)
-    }
-
-    /// Identities that were known last.
-    pub fn identities(&self) -> Result<Vec<StoredIdentity>, StateError> {
-        Ok(read_intact(&self.dir.join(IDENTITIES_FILE))?.unwrap_or_default())
-    }
-
-    /// Stores the known identities.
-    pub fn store_identities(&self, identities: &[StoredIdentity]) -> Result<(), StateError> {
-        self.write(IDENTITIES_FILE, &identities)
     }
 
     /// The results of probes in the networks of this node.
@@ -477,11 +434,11 @@ mod tests {
     #[test]
     fn damage_is_remembered_until_the_rules_are_stored_anew() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("policies.json"), "{").unwrap();
+        fs::write(dir.path().join(RETAINED_FILE), "{").unwrap();
         let open = || StateFiles::open(dir.path()).unwrap();
         assert!(
             open()
-                .read_rules::<Vec<u8>>("policies.json")
+                .read_rules::<Vec<u8>>(RETAINED_FILE)
                 .unwrap()
                 .is_empty()
         );

@@ -41,6 +41,8 @@ pub struct Reconciler {
     has_missed: AtomicBool,
     /// True once the kernel has held everything of a complete listing.
     pub synced: watch::Sender<bool>,
+    /// The same for a listing that is not provisional. So a rolling upgrade stops at an agent that reaches no server.
+    pub ready: watch::Sender<bool>,
     /// True if a kernel state that is filled from the records alone would be complete.
     pub trusted: watch::Sender<bool>,
 }
@@ -58,6 +60,7 @@ impl Reconciler {
             snapshot: watch::Sender::new(None),
             has_missed: AtomicBool::new(false),
             synced: watch::Sender::new(false),
+            ready: watch::Sender::new(false),
             trusted: watch::Sender::new(false),
         }
     }

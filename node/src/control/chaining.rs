@@ -198,7 +198,7 @@ impl Follower {
             }
             pod.netns = netns;
         }
-        let is_known = self.cni.workloads.identity_of(&workload).is_some();
+        let is_known = self.cni.workloads.get(&workload).is_some();
         if !Path::new(&pod.netns).exists() {
             // The files outlive a reboot. Then the pod is gone, or has another sandbox.
             let pods = self.cni.node.pods.borrow();

@@ -34,7 +34,7 @@ const TAKE_OVER_WAIT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct CniService {
     pub node: Node,
-    pub workloads: Arc<Workloads>,
+    pub workloads: Workloads,
     pub endpoints: Arc<Endpoints>,
     /// DELs that came while no agent answered.
     pub queue: Arc<DelQueue>,
@@ -166,7 +166,8 @@ impl CniService {
         })
         .await?;
         // The labels may have changed during the waits above, when this pod was no endpoint yet.
-        let now = self.workloads.state_of(&workload);
+        let now = self.workloads.get(&workload);
+        let now = now.map(|known| (known.identity, known.has_sidecar));
         if now.is_some_and(|now| now != (identity, has_sidecar)) {
             self.node.inputs.notify(Topic::Workloads);
         }

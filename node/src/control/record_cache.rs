@@ -1,4 +1,4 @@
-//! A copy of the record stream on disk, from which a node that boots without its server fills the eBPF maps.
+//! A copy of the record stream on disk, from which an agent takes its records when it has none and no server answers.
 //!
 //! The file is a log of the stream's messages, each behind its length and checksum. So a change costs one append, whatever the size
 //! of the mesh, and no record is kept in memory. A power cut leaves a prefix, which is the state of an earlier revision. The log is
@@ -7,12 +7,16 @@
 //! A log with a gap would bring deleted policies back. After any failure it is therefore removed, until the next listing.
 //!
 //! The log never expires: a node that boots with it enforces what it would enforce had it kept running.
+//!
+//! The kernel can be ahead of the log, if the agent was killed before an append, or if the log is damaged. So the changes are
+//! numbered in their field `revision`, and the number of the last one is written to the run directory before the kernel gets it.
+//! That directory is in memory, and lives as long as the eBPF maps do.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, BufReader, Read, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io::{self, BufReader, Read, Seek as _, Write as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -21,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::mvcc::event::EventType;
-use clustermesh_api::keys::{HEARTBEAT_KEY, SECRETS_PREFIX};
+use clustermesh_api::keys::{HEARTBEAT_KEY, RecordKey, SECRETS_PREFIX};
 use clustermesh_api::limits::MAX_GRPC_CLIENT_RECV_BYTES;
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_conditions::catalogue::agent::RECORD_CACHE_FAILS;
@@ -29,26 +33,53 @@ use clustermesh_process::files::{PRIVATE, sync_directory_of, temporary_of};
 use clustermesh_rpc::v1::agent_watch_response::Message;
 use clustermesh_rpc::v1::{AgentWatchResponse, Listing, StreamStart};
 use prost::Message as _;
+use tokio::sync::oneshot;
 use tracing::warn;
 
 use crate::contract::findings::Findings;
 
 const FILE: &str = "records.log";
+/// The number of the last change that the kernel may have, in the run directory.
+const MARK_FILE: &str = "records.mark";
 /// Limit of the messages that wait for the disk.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// A log grows by at least this much between two compactions.
 const GROWTH_BYTES_MIN: usize = 1 << 20;
-/// Longest time for which a change stays unsynced. Policies are synced at once.
+/// Longest time for which a change stays unsynced. Those that [`is_urgent`] names are synced at once.
 const SYNC_WITHIN: Duration = Duration::from_secs(5);
 /// Time after a failure at which the cache asks for a listing.
 const RENEWED_AFTER: Duration = Duration::from_secs(600);
 
+enum Request {
+    Append(Message),
+    /// Messages were dropped.
+    Gap,
+    /// The writer drops this once the urgent changes before it are durable, or the log is removed.
+    Flush(oneshot::Sender<()>),
+}
+
+/// Waits for the cache's disk.
+#[derive(Clone)]
+pub struct Flusher(Sender<Request>);
+
+impl Flusher {
+    /// Waits until the log has all messages so far, and no power cut can undo the urgent ones.
+    pub async fn flush(&self) {
+        let (done, flushed) = oneshot::channel();
+        let _ = self.0.send(Request::Flush(done));
+        let _ = flushed.await;
+    }
+}
+
 /// The stream's end of the cache.
 pub struct RecordCache {
-    /// `None` stands for messages that were dropped.
-    queue: Sender<Option<Message>>,
+    dir: PathBuf,
+    queue: Sender<Request>,
     queued_bytes: Arc<AtomicUsize>,
     has_gap: bool,
+    mark: File,
+    /// The number of the last change. Each run begins at a random one, so that no older log ends with the same.
+    number: i64,
     /// Has a condition from a failure until the next complete listing.
     findings: Findings,
     failed_at: Option<Instant>,
@@ -56,7 +87,10 @@ pub struct RecordCache {
 
 impl RecordCache {
     /// Starts the writer. The log of the last run stays until a listing is complete.
-    pub fn start(state_dir: &Path, findings: Findings) -> io::Result<Self> {
+    pub fn start(state_dir: &Path, run_dir: &Path, findings: Findings) -> io::Result<Self> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).mode(PRIVATE);
+        let mark = options.open(run_dir.join(MARK_FILE))?;
         let (queue, messages) = mpsc::channel();
         let queued_bytes = Arc::<AtomicUsize>::default();
         let (writer, queued) = (
@@ -66,28 +100,62 @@ impl RecordCache {
         let thread = std::thread::Builder::new().name("record-cache".to_owned());
         thread.spawn(move || writer.run(&messages, &queued))?;
         Ok(Self {
+            dir: state_dir.to_owned(),
             queue,
             queued_bytes,
             has_gap: false,
+            mark,
+            number: rand::random_range(0..i64::MAX / 2),
             findings,
             failed_at: None,
         })
     }
 
-    /// Takes a message of the stream, without waiting.
+    pub fn flusher(&self) -> Flusher {
+        Flusher(self.queue.clone())
+    }
+
+    /// Takes a message of the stream before the kernel gets it, without waiting.
     pub fn note(&mut self, response: &AgentWatchResponse) {
-        let Some(message) = response.message.as_ref().and_then(worth_keeping) else {
+        let Some(mut message) = response.message.as_ref().and_then(worth_keeping) else {
             return;
         };
-        let is_full = self.queued_bytes.load(Relaxed) > QUEUED_BYTES_MAX;
-        let had_gap = std::mem::replace(&mut self.has_gap, is_full);
-        // The writer ends only with this sender.
-        if !is_full {
-            self.queued_bytes.fetch_add(message.encoded_len(), Relaxed);
-            let _ = self.queue.send(Some(message));
-        } else if !had_gap {
-            let _ = self.queue.send(None);
+        let mut is_dropped = self.queued_bytes.load(Relaxed) > QUEUED_BYTES_MAX;
+        if let Some(number) = number_of(&mut message) {
+            self.number += 1;
+            *number = self.number;
+            is_dropped |= self.set_mark(self.number).is_err();
         }
+        let had_gap = std::mem::replace(&mut self.has_gap, is_dropped);
+        // The writer outlives this sender.
+        if !is_dropped {
+            self.queued_bytes.fetch_add(message.encoded_len(), Relaxed);
+            let _ = self.queue.send(Request::Append(message));
+        } else if !had_gap {
+            let _ = self.queue.send(Request::Gap);
+        }
+    }
+
+    fn set_mark(&self, number: i64) -> io::Result<()> {
+        self.mark.write_all_at(&number.to_le_bytes(), 0)
+    }
+
+    /// Returns the [`listing`] for the kernel. It fails if the kernel `has_entries` that are newer, because it would undo them.
+    pub fn replay(&self, has_entries: bool) -> io::Result<impl Iterator<Item = Message> + use<>> {
+        let (end, messages) = read(&self.dir)?;
+        let mut mark = [0; 8];
+        let is_current = match self.mark.read_exact_at(&mut mark, 0) {
+            Ok(()) => i64::from_le_bytes(mark) == end.number,
+            // Earlier releases wrote no mark.
+            Err(_) => end.is_intact,
+        };
+        if has_entries && !is_current {
+            return Err(io::Error::other(format!(
+                "{FILE} is older than the eBPF maps"
+            )));
+        }
+        self.set_mark(end.number)?;
+        Ok(messages)
     }
 
     /// True once in a while as long as the cache is missing.
@@ -125,6 +193,15 @@ fn worth_keeping(message: &Message) -> Option<Message> {
     }
 }
 
+/// The number of a message that changes the kernel.
+fn number_of(message: &mut Message) -> Option<&mut i64> {
+    match message {
+        Message::Listing(listing) if listing.last => Some(&mut listing.revision),
+        Message::Events(events) => Some(&mut events.revision),
+        _ => None,
+    }
+}
+
 /// The records of a message; `false` for deleted ones.
 fn records(message: &Message) -> Vec<(&KeyValue, bool)> {
     match message {
@@ -144,16 +221,24 @@ pub fn exists(state_dir: &Path) -> bool {
     state_dir.join(FILE).exists()
 }
 
-/// Removes the log.
-pub fn remove(state_dir: &Path) -> io::Result<()> {
+/// Removes the log and its mark.
+pub fn uninstall(state_dir: &Path, run_dir: &Path) -> io::Result<()> {
+    remove(state_dir).and_then(|()| remove_file(&run_dir.join(MARK_FILE)))
+}
+
+fn remove(state_dir: &Path) -> io::Result<()> {
     let path = state_dir.join(FILE);
-    for path in [&path, &temporary_of(&path)] {
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+    remove_file(&path)?;
+    remove_file(&temporary_of(&path))?;
+    sync_directory_of(&path)
+}
+
+/// Removes a file if it exists.
+pub(super) fn remove_file(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
-    Ok(())
 }
 
 /// `None` at the end, and at a torn or damaged message.
@@ -169,14 +254,32 @@ fn read_message(file: &mut impl Read) -> Option<Message> {
 
 /// Returns the log's last state as the messages of one full listing. Their revision is 0, because it may be outdated.
 pub fn listing(state_dir: &Path) -> io::Result<impl Iterator<Item = Message> + use<>> {
+    Ok(read(state_dir)?.1)
+}
+
+/// The end of the log's readable part.
+#[derive(Default)]
+struct End {
+    /// The number of the last change.
+    number: i64,
+    /// True if no torn or damaged message follows.
+    is_intact: bool,
+}
+
+fn read(state_dir: &Path) -> io::Result<(End, impl Iterator<Item = Message> + use<>)> {
     let open = || File::open(state_dir.join(FILE)).map(BufReader::new);
     // 128 bits of a keyed hash stand for each key, at a fifth of the memory.
     let hashers = [RandomState::new(), RandomState::new()];
     let hash = move |kv: &KeyValue| hashers.each_ref().map(|of| of.hash_one(&kv.key));
     let (mut latest, mut count) = (HashMap::new(), 0_usize);
     let (mut start, mut is_complete) = (None::<StreamStart>, false);
-    let mut file = open()?;
-    while let Some(message) = read_message(&mut file) {
+    let (mut file, mut end) = (open()?, End::default());
+    let length = file.get_ref().metadata()?.len();
+    while let Some(mut message) = read_message(&mut file) {
+        end = End {
+            number: number_of(&mut message).map_or(end.number, |of| *of),
+            is_intact: file.stream_position()? >= length,
+        };
         for (place, (kv, is_put)) in records(&message).into_iter().enumerate() {
             match is_put {
                 true => latest.insert(hash(kv), (count, place)),
@@ -220,7 +323,8 @@ pub fn listing(state_dir: &Path) -> io::Result<impl Iterator<Item = Message> + u
         })
     });
     let parts = parts.filter(|part| part.last || !part.kvs.is_empty());
-    Ok(std::iter::once(Message::Start(start)).chain(parts.map(Message::Listing)))
+    let messages = std::iter::once(Message::Start(start)).chain(parts.map(Message::Listing));
+    Ok((end, messages))
 }
 
 struct Writer {
@@ -246,28 +350,33 @@ impl Writer {
         }
     }
 
-    fn run(mut self, messages: &Receiver<Option<Message>>, queued_bytes: &AtomicUsize) {
+    fn run(mut self, messages: &Receiver<Request>, queued_bytes: &AtomicUsize) {
         loop {
             let left = |at: Instant| at.saturating_duration_since(Instant::now());
+            // A flush that fails ends only after the log is removed.
+            let _waiting;
             // Waiting messages come first, so a burst shares one sync.
             let done = match messages.recv_timeout(self.sync_at.map_or(Duration::MAX, left)) {
-                Ok(Some(message)) => {
+                Ok(Request::Append(message)) => {
                     queued_bytes.fetch_sub(message.encoded_len(), Relaxed);
                     self.reopen_for(&message)
                         .and_then(|()| self.append(&message))
                         .and_then(|()| self.compact())
                 }
-                Ok(None) => Err(io::Error::other("the disk is too slow")),
-                Err(RecvTimeoutError::Timeout) => {
-                    self.sync_at = None;
-                    self.file.as_ref().map_or(Ok(()), File::sync_data)
+                Ok(Request::Gap) => Err(io::Error::other(
+                    "the disk is too slow, or the run directory is full",
+                )),
+                Ok(Request::Flush(done)) => {
+                    _waiting = done;
+                    self.sync_if_due()
                 }
+                Err(RecvTimeoutError::Timeout) => self.sync_if_due(),
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             if let Err(error) = done {
                 (self.file, self.compacted_at_bytes) = (None, None);
                 let cause = format!(
-                    "cannot cache the records on disk, so a reboot would need the server: {error}"
+                    "cannot cache the records on disk, so the agent's next start would need the server: {error}"
                 );
                 self.findings.set(&RECORD_CACHE_FAILS, Some(cause));
                 if let Err(error) = remove(&self.dir) {
@@ -275,6 +384,11 @@ impl Writer {
                 }
             }
         }
+    }
+
+    fn sync_if_due(&mut self) -> io::Result<()> {
+        let due = self.sync_at.take_if(|at| *at <= Instant::now());
+        due.and(self.file.as_ref()).map_or(Ok(()), File::sync_data)
     }
 
     fn append(&mut self, message: &Message) -> io::Result<()> {
@@ -306,7 +420,7 @@ impl Writer {
                 self.compacted_at_bytes = Some(self.bytes + self.bytes.max(GROWTH_BYTES_MIN));
                 self.findings.set(&RECORD_CACHE_FAILS, None);
             }
-            Message::Events(_) if records(message).iter().any(|of| is_policy(of.0)) => {
+            Message::Events(_) if records(message).into_iter().any(is_urgent) => {
                 self.sync_at = Some(Instant::now());
             }
             _ => self.sync_at = self.sync_at.or(Some(Instant::now() + SYNC_WITHIN)),
@@ -335,7 +449,13 @@ impl Writer {
     }
 
     fn rewrite(&mut self) -> io::Result<()> {
-        listing(&self.dir)?.try_for_each(|message| self.append(&message))?;
+        let (end, messages) = read(&self.dir)?;
+        for mut message in messages {
+            if let Some(number) = number_of(&mut message) {
+                *number = end.number;
+            }
+            self.append(&message)?;
+        }
         if self.compacted_at_bytes.is_none() {
             return Err(io::Error::other(format!("cannot read {FILE} to its end")));
         }
@@ -343,152 +463,15 @@ impl Writer {
     }
 }
 
-fn is_policy(kv: &KeyValue) -> bool {
-    let kind = kv.key.split(|byte| *byte == b'/').nth(1);
-    kind.is_some_and(|kind| kind.ends_with(b"policies"))
+/// Whether an operator may rely on a change: one of a manifest, or the removal of a node or a peer. Addresses and backends
+/// change too often for a sync each.
+fn is_urgent((kv, is_put): (&KeyValue, bool)) -> bool {
+    match RecordKey::parse(&kv.key) {
+        Ok(RecordKey::Manifest { .. }) => true,
+        Ok(RecordKey::Node { .. } | RecordKey::ClusterConfig { .. }) => !is_put,
+        _ => false,
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use clustermesh_api::etcd::mvcc::Event;
-    use clustermesh_rpc::v1::Events;
-
-    use super::*;
-
-    fn begin() -> [Message; 2] {
-        let start = StreamStart {
-            full_listing: true,
-            ..StreamStart::default()
-        };
-        [
-            Message::Start(start),
-            Message::Listing(Listing {
-                last: true,
-                ..Listing::default()
-            }),
-        ]
-    }
-
-    /// A value of so many bytes; 0 deletes the key.
-    fn change(key: &str, bytes: usize) -> Message {
-        let kv = KeyValue {
-            key: key.to_owned().into(),
-            value: vec![7; bytes].into(),
-            ..KeyValue::default()
-        };
-        let kind = if bytes == 0 {
-            EventType::Delete
-        } else {
-            EventType::Put
-        };
-        let events = vec![Event {
-            r#type: kind.into(),
-            kv: Some(kv),
-            prev_kv: None,
-        }];
-        Message::Events(Events {
-            revision: 9,
-            events,
-            remote_identities: None,
-        })
-    }
-
-    fn written(dir: &Path, messages: impl IntoIterator<Item = Option<Message>>) {
-        let (queue, queued) = mpsc::channel();
-        for message in messages {
-            queue.send(message).unwrap();
-        }
-        drop(queue);
-        let inputs = crate::contract::inputs::Inputs::new(Default::default());
-        Writer::new(dir, Findings::new(&inputs)).run(&queued, &AtomicUsize::new(usize::MAX));
-    }
-
-    fn state(dir: &Path) -> Option<BTreeMap<String, usize>> {
-        let all: Vec<Message> = listing(dir).ok()?.collect();
-        assert!(matches!(all.last(), Some(Message::Listing(part)) if part.last));
-        let kvs = all.iter().flat_map(records);
-        Some(
-            kvs.map(|(kv, _)| (String::from_utf8_lossy(&kv.key).into(), kv.value.len()))
-                .collect(),
-        )
-    }
-
-    #[test]
-    fn churn_leaves_the_last_state_in_a_bounded_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let changes =
-            (0..1_000_usize).map(|step| (format!("k{}", step % 17), step % 5 * (2_000 + step)));
-        let messages = changes.clone().map(|(key, bytes)| change(&key, bytes));
-        written(dir.path(), begin().into_iter().chain(messages).map(Some));
-        let mut expected = BTreeMap::new();
-        expected.extend(changes);
-        expected.retain(|_, bytes| *bytes > 0);
-        assert_eq!(state(dir.path()), Some(expected));
-        assert!(fs::read(dir.path().join(FILE)).unwrap().len() < 2 * GROWTH_BYTES_MIN);
-    }
-
-    #[test]
-    fn a_torn_or_damaged_log_gives_an_earlier_state_or_none() {
-        let dir = tempfile::tempdir().unwrap();
-        let changes = [change("a", 1), change("a", 2), change("a", 3)];
-        written(dir.path(), begin().into_iter().chain(changes).map(Some));
-        let whole = fs::read(dir.path().join(FILE)).unwrap();
-        let mut seen = Vec::new();
-        for at in 0..whole.len() {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 0x10;
-            for bytes in [&whole[..at], &damaged[..]] {
-                fs::write(dir.path().join(FILE), bytes).unwrap();
-                seen.push(state(dir.path()).map(|all| all.into_values().sum::<usize>()));
-            }
-        }
-        seen.dedup();
-        assert_eq!(seen, [None, Some(0), Some(1), Some(2)]);
-    }
-
-    #[test]
-    fn a_broken_listing_keeps_the_log_and_a_gap_removes_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let [start, end] = begin().map(Some);
-        written(
-            dir.path(),
-            [
-                start.clone(),
-                end.clone(),
-                Some(change("a", 1)),
-                start.clone(),
-            ],
-        );
-        assert_eq!(state(dir.path()).unwrap().len(), 1);
-        written(dir.path(), [start, end, None, Some(change("a", 1))]);
-        assert_eq!(state(dir.path()), None);
-    }
-
-    #[test]
-    fn a_later_run_continues_the_log() {
-        let dir = tempfile::tempdir().unwrap();
-        written(
-            dir.path(),
-            begin().into_iter().chain([change("a", 1)]).map(Some),
-        );
-        written(dir.path(), [Some(change("b", 2))]);
-        let expected = [("a".to_owned(), 1), ("b".to_owned(), 2)];
-        assert_eq!(state(dir.path()), Some(expected.into()));
-    }
-
-    #[test]
-    fn secrets_stay_off_the_disk() {
-        let secret = change(&format!("{SECRETS_PREFIX}key"), 1);
-        assert_eq!(worth_keeping(&secret), None);
-        let [start, _] = begin();
-        assert!(worth_keeping(&start).is_some());
-        let kvs = vec![records(&secret)[0].0.clone()];
-        let listed = worth_keeping(&Message::Listing(Listing {
-            kvs,
-            ..Listing::default()
-        }));
-        assert!(records(&listed.unwrap()).is_empty());
-    }
-}
+mod tests;

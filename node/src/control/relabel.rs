@@ -1,8 +1,7 @@
-//! Gives running pods the identities that their workloads have now, and stores the workloads for the next start.
+//! Gives running pods the identities that their workloads have now.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clustermesh_node_core::policy::IDENTITY_ORPHAN;
 use clustermesh_node_core::{Observation, Snapshot};
@@ -10,37 +9,12 @@ use clustermesh_process::step::{Purpose, Step};
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::workloads::Workloads;
 use crate::base::state::StoredEndpoint;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
 use crate::endpoints::Endpoints;
 use crate::kernel::open_connections::prepare_for_policies;
-
-static STORE: Step = Step::new(Purpose::Store, "cannot store the workloads");
-
-/// Shortest time between two writes of the known workloads to disk.
-const STORED_EVERY: Duration = Duration::from_secs(1);
-
-/// Stores the workloads after each change.
-pub fn store_workloads(node: &Node, workloads: Arc<Workloads>) -> impl Future<Output = ()> + use<> {
-    let mut changes = node.inputs.subscribe(&[Topic::Workloads]);
-    let mut has_records = node.signals.has_records.subscribe();
-    async move {
-        while changes.changed().await.is_ok() {
-            // The next stream may begin a listing, during which nothing can be stored.
-            let _ = tokio::time::timeout(STORED_EVERY, has_records.wait_for(|has| !has)).await;
-            changes.mark_unchanged();
-            let stored = tokio::task::block_in_place(|| workloads.store());
-            STORE.note(&stored);
-            if stored.is_err() {
-                tokio::time::sleep(STORED_EVERY).await;
-                changes.mark_changed();
-            }
-        }
-    }
-}
 
 /// Follows the workloads.
 pub async fn run(node: Node, endpoints: Arc<Endpoints>, mut input: Input) {

@@ -1,6 +1,10 @@
 //! The agents' stream. It brings records and watermarks into the model, and resumes where it broke off.
+//!
+//! If an attempt fails while the model has no complete listing, the cached records take its place. That is the same after a
+//! reboot, after a restart, and after a listing that broke off.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -24,6 +28,7 @@ use tracing::{info, warn};
 use super::delegate::Delegate;
 use super::ledger::KeptLedger;
 use super::record_cache::{self, RecordCache};
+use super::retained::RetainedFile;
 use super::selection::{self, Selection};
 use super::{RECONNECT, reconnect_pause};
 use crate::base::channels::send_if_new;
@@ -37,8 +42,8 @@ use crate::contract::reconciler::RETRY_AFTER;
 const MESSAGES_PER_ROUND_MAX: usize = 256;
 /// Time limit for the server's first message.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
-/// The same after a reboot, while pods wait for the cached records.
-const ANSWER_WAIT_AT_BOOT: Duration = Duration::from_secs(2);
+/// The same while pods wait for the cached records.
+const ANSWER_WAIT_WITH_CACHE: Duration = Duration::from_secs(2);
 /// Interval at which a quiet stream shows that it is alive.
 const BEAT_EVERY: Duration = Duration::from_secs(5);
 
@@ -63,11 +68,12 @@ pub struct Follower {
     /// Keys whose records cannot be decoded.
     undecodable: HashSet<Vec<u8>>,
     cache: RecordCache,
+    retained: Arc<RetainedFile>,
     ledger: KeptLedger,
     delegate: Delegate,
     /// The records have changes that came from peers, so the stream cannot resume.
     has_diverged: bool,
-    /// True during the first attempt after a reboot. After a mere restart, the kernel and the proxy have more than the cache.
+    /// True from the start, and from the start of each listing, until it is complete or the cache has been tried.
     may_replay: bool,
     /// Observations for the next round.
     pending: Vec<Observation>,
@@ -88,8 +94,14 @@ impl Follower {
         Ok(Self {
             pending: Vec::new(),
             selection: Selection::new(node.clone()),
-            cache: RecordCache::start(node.files.dir(), node.findings.clone())?,
-            may_replay: !over_entries && record_cache::exists(node.files.dir()),
+            cache: RecordCache::start(
+                node.files.dir(),
+                &node.config.run_dir,
+                node.findings.clone(),
+            )
+            .context("cannot open the record cache")?,
+            retained: Arc::new(RetainedFile::open(node.clone())?),
+            may_replay: record_cache::exists(node.files.dir()),
             ledger: KeptLedger::load(&node.files),
             delegate: Delegate::new(node.clone()),
             has_diverged: false,
@@ -111,8 +123,40 @@ impl Follower {
         })
     }
 
+    /// Returns the task that holds the reported revision back until the disk has its changes. Rounds never wait for the disk.
+    pub fn hold_revision_until_stored(&self) -> impl Future<Output = ()> + use<> {
+        let topics = &[
+            Topic::Policies,
+            Topic::Egress,
+            Topic::Tracing,
+            Topic::Nodes,
+            Topic::Workloads,
+            Topic::Services,
+            Topic::Routes,
+        ];
+        let mut input = self.node.inputs.track("state-files", topics);
+        let (cache, retained) = (self.cache.flusher(), Arc::clone(&self.retained));
+        async move {
+            loop {
+                input.changed().await;
+                let pass = input.begin();
+                retained.store_and_flush();
+                cache.flush().await;
+                input.finish(pass);
+            }
+        }
+    }
+
     /// Follows the records until the drain. A broken stream is opened again.
     pub async fn run(mut self, drain: Drain) {
+        let earlier = tokio::task::block_in_place(|| self.retained.earlier(&self.decoder));
+        self.node.reconciler.observe(earlier);
+        self.follow_until(&drain).await;
+        self.cache.flusher().flush().await;
+        self.node.files.flush();
+    }
+
+    async fn follow_until(&mut self, drain: &Drain) {
         let mut backoff = RECONNECT;
         loop {
             self.heartbeat.beat();
@@ -126,9 +170,7 @@ impl Follower {
                 continue;
             }
             self.ledger.store(&self.node.files);
-            let Some(ended) = ended else {
-                return self.node.files.flush();
-            };
+            let Some(ended) = ended else { return };
             if self.node.signals.has_records.send_replace(false)
                 && let Err(error) = &ended
             {
@@ -140,11 +182,13 @@ impl Follower {
             if self.revision > before {
                 backoff.reset();
             }
+            let has_failed = ended.is_err();
             let cause = ended
                 .err()
                 .map(|error| format!("the stream of records has broken: {error:#}"));
             self.node.findings.set(&RECORD_STREAM_BROKEN, cause);
-            if std::mem::take(&mut self.may_replay)
+            if has_failed
+                && std::mem::take(&mut self.may_replay)
                 && self.listing
                 && let Err(error) = self.replay()
             {
@@ -179,13 +223,15 @@ impl Follower {
                 read = self.delegate.next() => read,
             };
             self.has_diverged |= !changes.is_empty();
-            // The changes continue the cache. It has all that a VM's kernel has, because VMs get no secrets.
+            // The changes continue the cache.
             if self.listing
                 && let Err(error) = self.replay()
             {
                 warn!(%error, "cannot use the cached records; waiting for the server");
                 continue;
             }
+            // VMs get no secrets, and the removals of a peer must take full effect.
+            self.pending.push(Observation::Provisional(false));
             self.take_changes(changes);
             // The cache has no watermarks, and without one the model removes nothing of that peer.
             self.pending.push(progress(watermark));
@@ -227,7 +273,7 @@ impl Follower {
 
     async fn open(&mut self, mut request: AgentWatchRequest) -> anyhow::Result<AgentWatch> {
         let wait = if self.may_replay {
-            ANSWER_WAIT_AT_BOOT
+            ANSWER_WAIT_WITH_CACHE
         } else {
             ANSWER_WAIT
         };
@@ -384,18 +430,21 @@ impl Follower {
         self.over_entries && self.held_store != Some(self.store_id)
     }
 
-    /// Fills the empty maps from the cache. The node is then like one that has lost its server while it ran.
+    /// Takes the cached records. The node is then like one that has lost its server while it ran.
     fn replay(&mut self) -> anyhow::Result<()> {
-        let messages =
-            tokio::task::block_in_place(|| record_cache::listing(self.node.files.dir()))?;
+        let messages = tokio::task::block_in_place(|| self.cache.replay(self.over_entries))?;
         warn!("no server answers; using the records of the last run until one does");
         // The policies of these records are retained if the server comes back with a new store.
-        self.over_entries = true;
+        let had_entries = std::mem::replace(&mut self.over_entries, true);
         for message in messages {
             self.heartbeat.beat();
+            let is_start = matches!(message, Message::Start(_));
             self.apply(AgentWatchResponse {
                 message: Some(message),
             })?;
+            if is_start && had_entries {
+                self.pending.push(Observation::Provisional(true));
+            }
         }
         // The cache lacks secrets, so the stream cannot resume.
         self.store_id = 0;
@@ -408,8 +457,10 @@ impl Follower {
                 .unpack()
                 .context("cannot unpack the server's listing")?;
         }
-        if matches!(&message.message, Some(Message::Start(_))) {
+        let mut begins_listing = false;
+        if let Some(Message::Start(start)) = &message.message {
             self.has_diverged = false;
+            begins_listing = start.full_listing;
         }
         let released = message
             .message
@@ -418,6 +469,11 @@ impl Follower {
         self.cache.note(&message);
         self.ledger.note(&message);
         self.apply(message)?;
+        self.may_replay |= begins_listing;
+        if begins_listing && self.distrusts() {
+            // This listing replaces the cache, which is the only copy of the policies that the new store lacks.
+            self.retained.store_and_flush();
+        }
         if let Some(changes) = released.filter(|changes| !changes.is_empty()) {
             self.take_changes(changes);
         }

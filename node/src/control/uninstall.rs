@@ -54,7 +54,8 @@ pub async fn uninstall(config: &Config, features: &[Entry]) -> anyhow::Result<()
         uninstalled => uninstalled?,
     }
     // The next installation may come much later.
-    super::record_cache::remove(&config.state_dir).context("remove the cached records")?;
+    super::record_cache::uninstall(&config.state_dir, &config.run_dir)
+        .context("remove the cached records")?;
     host::remove(&handle).await?;
     host::remove_tunnel_address(&handle, config).await?;
     host::remove_tunnel_guard().await?;
@@ -109,6 +110,7 @@ pub async fn cleanup(config: &Config, features: &[Entry]) -> anyhow::Result<()> 
     // Killed processes have left theirs.
     paths.extend(sockets.filter(|path| std::os::unix::net::UnixStream::connect(path).is_err()));
     paths.extend(state::FILES.map(|name| config.state_dir.join(name)));
+    paths.extend(super::retained::OLD_FILES.map(|name| config.state_dir.join(name)));
     paths.push(super::delegate::tls_dir(&config.state_dir));
     paths.extend(features.iter().flat_map(|of| (of.paths)(config)));
     paths.iter().try_for_each(|path| remove_path(config, path))

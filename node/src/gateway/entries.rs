@@ -27,6 +27,8 @@ pub(crate) struct Served {
     services: BTreeMap<String, Source>,
     /// The gateway and the name of each UDP listener.
     udp_listeners: BTreeSet<(String, String)>,
+    /// True if the records lack a certificate or a password file that they refer to.
+    pub(super) lacks_secrets: bool,
 }
 
 /// The origin of one list of backends.
@@ -136,6 +138,7 @@ impl Served {
             };
             served.records.insert(key, record.clone());
         }
+        served.lacks_secrets = !certificates.is_empty() || !passwords.is_empty();
         served
     }
 

@@ -189,6 +189,16 @@ impl Names {
 }
 
 impl PolicyFeature {
+    /// Limits the names of pods by the DNS rules of the last run, until the policies are compiled.
+    pub(super) fn limit_names_by_dns_rules(&self) {
+        let (rules, pods) = (self.dns_rules(), self.node.pods.borrow().clone());
+        // A machine that is itself a workload must reach its server first.
+        let pods = pods.iter().filter(|pod| pod.host_interface != HOST_DEVICE);
+        let asked =
+            pods.filter_map(|pod| Some((pod.identity, rules.get(&pod.identity)?.asked_names()?)));
+        self.names.lock().asked = asked.collect();
+    }
+
     /// Takes over the names that policies allow, with the addresses that pods already have for them. Policies in audit mode need
     /// addresses, too.
     pub(super) fn allow_names(&self, policies: &PolicyRecords, audited: &PolicyRecords) {

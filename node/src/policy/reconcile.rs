@@ -19,12 +19,13 @@ use clustermesh_node_core::policy::{
 use clustermesh_node_core::shared::Shared;
 use tracing::{error, warn};
 
-use super::{Inner, PolicyFeature, mtls, read, state};
+use super::{Inner, PolicyFeature, mtls, read};
 use crate::base::config::Routing;
 use crate::base::metrics::label;
 use crate::base::threads;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
+use crate::kernel::host::HOST_DEVICE;
 use crate::kernel::maps::write;
 use crate::kernel::open_connections::prepare_for_policies;
 use crate::kernel::settings::FastPathPause;
@@ -39,7 +40,31 @@ const COMPILER_WAIT: Duration = Duration::from_secs(30);
 /// The name under which pods' policies ask for remote pods.
 const PART: &str = "policies";
 
+/// The flags of an identity that gets and sends nothing, as long as it has no entries.
+const CLOSED: u32 = POLICED_INGRESS | POLICED_EGRESS;
+
 impl PolicyFeature {
+    /// Closes the pods that have outlived the eBPF maps, as after `uninstall`, until their policies are compiled.
+    ///
+    /// A machine must reach its server first. The pods of another CNI plugin have kept their network, and must not lose it now.
+    pub(crate) fn close_pods_in_new_maps(&self) -> Result<(), Error> {
+        if self.is_audit() || !self.node.maps.endpoints.is_empty()? {
+            return Ok(());
+        }
+        let (pods, mut inner) = (self.node.pods.borrow().clone(), self.lock());
+        let open = pods.iter().filter(|pod| {
+            pod.host_interface != HOST_DEVICE
+                && !pod.is_chained
+                && !inner.tables.policed.contains_key(&pod.identity)
+        });
+        let closed = open.map(|pod| (pod.identity, PolicedValue { flags: CLOSED }));
+        let closed = Vec::from_iter(BTreeMap::from_iter(closed));
+        if closed.is_empty() {
+            return Ok(());
+        }
+        self.take(&mut inner, &PolicyStep::Policed(Entries::Upsert(closed)))
+    }
+
     /// Waits until a pod of a held identity may start.
     pub(super) async fn wait_enforced(
         &self,
@@ -63,7 +88,10 @@ impl PolicyFeature {
         tokio::time::timeout(COMPILER_WAIT, self.catch_up())
             .await
             .context("the policy compiler is still busy")?;
-        let flags = |inner: &Inner| inner.stored.policed(subject) | subject.mtls_flags();
+        let flags = |inner: &Inner| {
+            let policed = inner.policies.as_ref().map(|all| all.policed(subject));
+            policed.unwrap_or(CLOSED) | subject.mtls_flags()
+        };
         let rebuilt =
             async { while self.node.files.has_damage() && compiled.changed().await.is_ok() {} };
         tokio::time::timeout(RECORDS_WAIT, rebuilt).await.context(
@@ -129,11 +157,8 @@ impl PolicyFeature {
         self.metrics.policy_compilations.inc_by(count as u64);
         compiled.unknown.extend(&waiting);
         if compiled.unknown.remove(&IDENTITY_ORPHAN) {
-            let flags = POLICED_INGRESS | POLICED_EGRESS;
-            compiled
-                .tables
-                .policed
-                .insert(IDENTITY_ORPHAN, PolicedValue { flags });
+            let closed = PolicedValue { flags: CLOSED };
+            compiled.tables.policed.insert(IDENTITY_ORPHAN, closed);
         }
         // While nothing is enforced, pods may ask for every name.
         let asking = own.iter().copied().filter(|_| !self.is_audit());
@@ -157,6 +182,7 @@ impl PolicyFeature {
         self.report(&mut inner, &compiled);
         inner.known = own.difference(&compiled.unknown).copied().collect();
         inner.own = own;
+        inner.policies = Some(policies.clone());
 
         keep_grants(&mut inner, &mut compiled);
         self.keep_members(&mut inner, &mut compiled, model.policies());
@@ -175,7 +201,6 @@ impl PolicyFeature {
         } else {
             self.names
                 .are_in_force(model.policy_inputs().map_or(0, |of| of.names_version));
-            state::store(&self.node.files, &mut inner.stored, policies);
             self.dns.store(&self.node.files);
             self.node.files.end_damage();
         }

@@ -1,5 +1,8 @@
-use clustermesh_ebpf::abi::{POLICED_EGRESS, POLICED_INGRESS};
+use clustermesh_ebpf::abi::{
+    EndpointValue, POLICED_DENIES, POLICED_EGRESS, POLICED_INGRESS, PolicedValue,
+};
 use clustermesh_node_core::Observation;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use clustermesh_node_core::change::Change;
@@ -7,7 +10,8 @@ use clustermesh_node_core::policy::PolicyName;
 use clustermesh_node_core::policy::{RemoteSet, Rules, Subject};
 
 use super::*;
-use crate::fixture::Fixture;
+use crate::base::state::StoredEndpoint;
+use crate::fixture::{Fixture, stored_pod};
 
 const POLICY: &str = r#"{"podSelector":{"matchLabels":{"app":"db"}},
     "ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}],"ports":[{"port":5432}]}]}"#;
@@ -211,21 +215,25 @@ async fn policies_on_trial_are_not_in_the_kernel() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_records_a_pod_that_policies_select_begins_closed() {
+async fn during_a_listing_a_pod_that_policies_may_select_begins_closed() {
     let fixture = Fixture::new("");
     tell_all(&fixture);
     assert!(fixture.round());
-    // This is another run, without a server.
     fixture.reconciler.observe(Observation::ListingBegins);
+    let keeper = &fixture.policy;
+    let _held = (keeper.hold(DB), keeper.hold(WEB));
+    keeper.wait_enforced(WEB, &subject("web")).await.unwrap();
+    assert_eq!(held(&fixture), (0, 0));
+    keeper.wait_enforced(DB, &subject("db")).await.unwrap();
+    let flags = |identity| fixture.maps.policed.get(&identity).unwrap().unwrap().flags;
+    assert_eq!(flags(DB), POLICED_INGRESS);
+    assert_eq!(held(&fixture), (1, 0));
+
+    // Another run has compiled nothing yet.
     let again = Arc::new(again(&fixture));
     again.start_compiler().unwrap();
-    let _held = (again.hold(DB), again.hold(WEB));
     again.wait_enforced(WEB, &subject("web")).await.unwrap();
-    assert_eq!(held(&fixture), (0, 0));
-    again.wait_enforced(DB, &subject("db")).await.unwrap();
-    let policed = fixture.maps.policed.get(&DB).unwrap().unwrap();
-    assert_eq!(policed.flags, POLICED_INGRESS);
-    assert_eq!(held(&fixture), (1, 0));
+    assert_eq!(flags(WEB), POLICED_INGRESS | POLICED_EGRESS);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -290,5 +298,94 @@ async fn damaged_files_stop_no_agent_and_admit_no_pod_before_the_records() {
     fixture.node.reconciler.observe(Observation::ListingEnds);
     keeper.wait_enforced(DB, &db).await.unwrap();
     assert_eq!(held(&fixture), (1, 1));
-    assert_eq!(again(&fixture).lock().stored.policies.len(), 1);
+}
+
+const DNS_RULE: &str = r#"{"endpointSelector":{"matchLabels":{"app":"db"}},"egress":[{"toPorts":[
+    {"ports":[{"port":"53"}],"rules":{"dns":[{"matchName":"api.example.org"}]}}]}]}"#;
+const DB_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 1, 4));
+
+/// As [`again`], with a running pod of [`DB`].
+fn again_with_pod(fixture: &Fixture, mode: PolicyMode) -> PolicyFeature {
+    let pod = StoredEndpoint {
+        addresses: vec![DB_ADDRESS],
+        identity: DB,
+        ..stored_pod("db-0")
+    };
+    let mut node = fixture.node.clone();
+    Arc::make_mut(&mut node.config).policy_mode = mode;
+    node.pods = tokio::sync::watch::Sender::new(Arc::new(vec![pod])).subscribe();
+    let keeper = PolicyFeature::take_over(node, fixture.policy.metrics.clone()).unwrap();
+    keeper.close_pods_in_new_maps().unwrap();
+    keeper
+}
+
+fn query(name: &str) -> Vec<u8> {
+    let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in name.split('.') {
+        query.push(u8::try_from(label.len()).unwrap());
+        query.extend(label.as_bytes());
+    }
+    query.extend([0, 0, 1, 0, 1]);
+    query
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_are_limited_before_and_after_the_first_pass_except_in_audit_mode() {
+    let fixture = Fixture::new("");
+    tell_all(&fixture);
+    let rules = [serde_json::from_str(DNS_RULE).unwrap()];
+    let policy = PolicyName {
+        namespace: "shop".into(),
+        name: "names".into(),
+    };
+    fixture.apply(Change::CiliumPolicy {
+        policy,
+        rules: Some(rules.into()),
+    });
+    let _held = fixture.policy.hold(DB);
+    assert!(fixture.round());
+    let snapshot = fixture.reconciler.snapshot().unwrap();
+    let [allowed, hidden] = ["api.example.org", "www.example.org"].map(query);
+    for (mode, is_open) in [(PolicyMode::Enforce, false), (PolicyMode::Audit, true)] {
+        let keeper = again_with_pod(&fixture, mode);
+        for _ in 0..2 {
+            assert!(keeper.may_ask(DB_ADDRESS, &allowed));
+            assert_eq!(keeper.may_ask(DB_ADDRESS, &hidden), is_open);
+            assert!(keeper.may_ask([10, 1, 1, 5].into(), &hidden));
+            assert!(keeper.enforce(&snapshot));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_maps_open_no_running_pod() {
+    let fixture = Fixture::new("");
+    let policed = &fixture.maps.policed;
+    let flags_after = |mode| {
+        drop(again_with_pod(&fixture, mode));
+        policed.get(&DB).unwrap().map(|of| of.flags)
+    };
+    assert_eq!(flags_after(PolicyMode::Audit), None);
+    assert_eq!(
+        flags_after(PolicyMode::Enforce),
+        Some(POLICED_INGRESS | POLICED_EGRESS)
+    );
+
+    // The map of pods may be new, while those of policies are not.
+    let flags = POLICED_EGRESS | POLICED_DENIES;
+    policed.upsert(&[(DB, PolicedValue { flags })]).unwrap();
+    assert_eq!(flags_after(PolicyMode::Enforce), Some(flags));
+
+    // Maps that an earlier run has filled say what holds.
+    policed.delete(&[DB]).unwrap();
+    let endpoint = EndpointValue {
+        ifindex: 7,
+        identity: DB,
+        pod_mac: [0; 6],
+        host_mac: [0; 6],
+        flags: 0,
+    };
+    let key = clustermesh_node_core::kernel::tables::address(DB_ADDRESS);
+    fixture.maps.endpoints.upsert(&[(key, endpoint)]).unwrap();
+    assert_eq!(flags_after(PolicyMode::Enforce), None);
 }

@@ -25,8 +25,6 @@ pub(super) struct Local {
     pub has_proxy: bool,
     /// The ports of L7 visibility and audit mode on which the proxy listens.
     pub observed_ports: BTreeSet<u16>,
-    /// The records of the last run, until the model has them.
-    pub earlier: Option<Box<PolicyRecords>>,
 }
 
 #[derive(Default)]
@@ -54,7 +52,7 @@ impl PolicyFeature {
     /// Tells the model the inputs that are no records, if they have changed.
     pub(super) fn observe_inputs(&self, round: &mut Round<'_>) {
         // A pod becomes an endpoint before its identity is released, so this order cannot miss it.
-        let mut local = self.local();
+        let local = self.local();
         let mut identities: BTreeSet<u32> = local.held.keys().copied().collect();
         for pod in self.node.pods.borrow().iter() {
             identities.insert(pod.identity);
@@ -86,9 +84,6 @@ impl PolicyFeature {
                 .observations
                 .push(Observation::PolicyInputs(Box::new(inputs)));
         }
-        round
-            .observations
-            .extend(local.earlier.take().map(Observation::EarlierPolicies));
     }
 
     /// Waits until the compiler has handled all changes so far. During a listing it only finishes what it has begun.

@@ -446,7 +446,11 @@ async fn a_node_that_boots_while_its_server_is_away_sends_nothing_in_clear() {
     let pod = pods.remove(0);
     let name = pod.name().to_owned();
     pod.delete().await.unwrap();
+    // The records let the pod start, but cover no address of another node.
+    let prefixes = ["clustermesh.io/workloads/", "cilium/state/identities/"];
+    let cached = crate::cache::with_only(node, &prefixes).unwrap();
     node.uninstall().await.unwrap();
+    std::fs::write(crate::cache::path(node), cached).unwrap();
     assert!(!node.bpffs().join("clustermesh").exists(), "pins are left");
     let taps = Capture::everywhere(&lab, PODS_IN_CLEAR).await.unwrap();
     let node = lab.cluster_mut(0).node_mut(0);

@@ -7,7 +7,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bird_gets_attributes_and_a_graceful_shutdown_over_a_signed_session() {
-    let (lab, _speakers) = start(2).await;
+    let (mut lab, _speakers) = start(2).await;
     let cluster = lab.cluster(0);
     let bird = bird(&lab, ROUTER_ASN, "password \"sesame\";", "").await;
     let router = |seconds: u16| {
@@ -61,6 +61,17 @@ async fn bird_gets_attributes_and_a_graceful_shutdown_over_a_signed_session() {
     shows(|| bird.ask(&first), &["!via"]).await;
     shows(|| bird.ask(&second), &normal).await;
     status_shows(cluster, &["2 of 2 established"]).await;
+
+    // The cache lacks the password, which the speaker must keep.
+    set_drained(cluster.node(0), false);
+    shows(|| bird.ask(&first), &normal).await;
+    crate::cache::restart_alone(lab.cluster_mut(0))
+        .await
+        .unwrap();
+    let applied =
+        || async { Ok(lab.cluster(0).node(0).agent_status().await?["applied"].to_string()) };
+    shows(applied, &["revision"]).await;
+    shows(|| bird.ask(&first), &normal).await;
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 

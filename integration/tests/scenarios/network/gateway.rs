@@ -328,7 +328,13 @@ async fn a_gateway_renews_its_certificate_and_fails_over_without_a_failed_reques
         let node = lab.cluster_mut(0).node_mut(0);
         node.stop_agent(Signal::SIGKILL).await?;
         node.start_agent().await?;
-        lab.cluster(0).wait_converged().await
+        let a = lab.cluster_mut(0);
+        a.wait_converged().await?;
+        // The cache lacks the key, which the proxy must keep.
+        crate::cache::restart_alone(a).await?;
+        client.batch(https).await?;
+        a.restart_server().await?;
+        a.wait_converged().await
     };
     client
         .without_failure(&[https], &["a"], restart)

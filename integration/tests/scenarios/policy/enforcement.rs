@@ -498,13 +498,6 @@ spec:
         .await
         .unwrap();
     shop.converge().await;
-    until("the agent has stored what it knows", || async {
-        let state = shop.lab.cluster(0).node(1).state_folder();
-        let workloads = std::fs::read_to_string(state.join("workloads.json"))?;
-        Ok(workloads.contains("job-late").then_some(()))
-    })
-    .await
-    .unwrap();
     let cluster = shop.lab.cluster_mut(0);
     cluster.stop_server(Signal::SIGKILL).await.unwrap();
     let node = cluster.node_mut(1);
@@ -517,6 +510,7 @@ spec:
         .await
         .unwrap();
     shop.assert_connects(&job, &forbidden, false).await;
+    shop.assert_connects(&job, &allowed, true).await;
     assert_eq!(shop.lab.remove().await, Vec::<String>::new());
 }
 

@@ -183,6 +183,9 @@ async fn data_opens_whole(version: &str) -> Result<()> {
         "{status}"
     );
     pod.delete().await.unwrap();
+    for name in ["workloads.json", "identities.json", "policies.json"] {
+        assert!(!a.node(0).state_folder().join(name).exists(), "{name}");
+    }
     assert_password_works(&a.store().unwrap()).await;
     let backup = lab.folder().join("backup");
     assert_restores(&lab, text(&backup), &expected["keys"]).await;

@@ -17,7 +17,7 @@ use clustermesh_ebpf_abi::{BackendValue, FRONTEND_STANDBY, FrontendKey, NODE_IND
 use super::Model;
 use crate::change::Change;
 use crate::kernel::tables::{Key, ip};
-use crate::policy::{PolicyRef, Retained, Rules};
+use crate::policy::{PolicyRecords, PolicyRef, Retained, Rules};
 use crate::records::ClusterName;
 use crate::shared::{Shared, SharedMap};
 
@@ -143,6 +143,24 @@ impl Model {
     #[must_use]
     pub const fn retained(&self) -> &Retained {
         &self.retained
+    }
+
+    /// The policies and labels that the next run needs beside the cached records; `None` while a listing leaves that open.
+    ///
+    /// With a trusted store, those are only the labels of running pods whose identities it has lost.
+    #[must_use]
+    pub fn policies_for_next_run(&self) -> Option<PolicyRecords> {
+        let now = &self.policies.records;
+        let mut all = match (self.is_distrusted(), self.listing) {
+            (true, true) => self.retained.earlier().clone(),
+            (true, false) => now.clone(),
+            (false, true) => return None,
+            (false, false) => return Some(self.retained.lost_labels(now)),
+        };
+        // A large mesh has too many identities to store them after each change.
+        let own = self.own_identities_in(&all);
+        all.subjects = own.map(|(id, labels)| (id, labels.clone())).collect();
+        Some(all)
     }
 
     /// True while a new store may still lack records of this cluster.

@@ -10,7 +10,7 @@ use clustermesh_ebpf_abi::{BackendValue, FrontendKey, IpcacheKey, RESERVED_IDENT
 
 use super::Model;
 use crate::kernel::tables::{Key, Tables, host_key, ip};
-use crate::policy::{FqdnCache, IDENTITY_ORPHAN, PolicyRecords};
+use crate::policy::{FqdnCache, IDENTITY_ORPHAN};
 use crate::progress::Vector;
 use crate::shared::Shared;
 
@@ -23,13 +23,13 @@ pub struct PolicyInputs {
     pub names_version: u64,
     /// The addresses of the FQDNs that policies allow.
     pub names: Arc<FqdnCache>,
-    /// See [`PolicyRecords::has_proxy`].
+    /// See [`crate::policy::PolicyRecords::has_proxy`].
     pub has_proxy: bool,
-    /// See [`PolicyRecords::observed_ports`].
+    /// See [`crate::policy::PolicyRecords::observed_ports`].
     pub observed_ports: BTreeSet<u16>,
-    /// See [`PolicyRecords::is_enforced_for_node`].
+    /// See [`crate::policy::PolicyRecords::is_enforced_for_node`].
     pub is_enforced_for_node: bool,
-    /// See [`PolicyRecords::is_enforced_to_node`].
+    /// See [`crate::policy::PolicyRecords::is_enforced_to_node`].
     pub is_enforced_to_node: bool,
 }
 
@@ -83,12 +83,6 @@ impl Model {
     pub(super) fn set_policy_inputs(&mut self, inputs: PolicyInputs) {
         self.enforcement.inputs = Some(Shared::new(inputs));
         self.policies.has_changed = true;
-    }
-
-    pub(super) fn restore_policies(&mut self, earlier: PolicyRecords) {
-        if let Some(inputs) = &self.enforcement.inputs {
-            self.retained.restore(earlier, &inputs.identities);
-        }
     }
 
     pub(super) fn note_policies_written(&mut self, mark: PolicyMark) {

@@ -43,6 +43,8 @@ pub enum Observation {
     NewStore(u64),
     /// The running listing continues the history that this node has followed last, so its records are newer than the kernel.
     SameHistory,
+    /// Whether the records are [provisional](Model::is_provisional). A new listing is not.
+    Provisional(bool),
     /// The new store has all records of this cluster, except perhaps those of these nodes.
     AwaitedNodes(BTreeSet<String>),
     /// The listing is complete.
@@ -99,8 +101,8 @@ pub enum Observation {
 
     /// The inputs of the policy compiler that are no records.
     PolicyInputs(Box<PolicyInputs>),
-    /// The policies and labels of the agent's last run. It must follow the first inputs.
-    EarlierPolicies(Box<PolicyRecords>),
+    /// The policies and labels of the agent's last run, and the identities of its pods. It must precede the first listing.
+    EarlierPolicies(Box<PolicyRecords>, BTreeSet<u32>),
     /// The compiler has finished a pass.
     PoliciesWritten(PolicyMark),
     /// The identities that running pods are about to get.
@@ -155,6 +157,7 @@ impl Model {
             Observation::ListingBegins => self.begin_listing(),
             Observation::RemotePods(held) => self.set_remote_pods(held),
             Observation::SameHistory => self.addresses.are_newer = true,
+            Observation::Provisional(is) => self.is_provisional = is,
             Observation::NewStore(now_ms) => self.distrust_absence(now_ms),
             Observation::AwaitedNodes(nodes) => self.absence.awaited = Some(nodes),
             Observation::ListingEnds => self.end_listing(),
@@ -195,7 +198,7 @@ impl Model {
                 self.own_pods.deleted.retain(|ip| !addresses.contains(ip))
             }
             Observation::PolicyInputs(inputs) => self.set_policy_inputs(*inputs),
-            Observation::EarlierPolicies(earlier) => self.restore_policies(*earlier),
+            Observation::EarlierPolicies(earlier, own) => self.retained.restore(*earlier, &own),
             Observation::PoliciesWritten(mark) => self.note_policies_written(mark),
             Observation::NextIdentities(identities) => self.enforcement.next = identities,
             Observation::Relabelled(identities) => self.retained.forget_reused(&identities),

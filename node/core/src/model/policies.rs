@@ -303,9 +303,16 @@ impl Model {
 
     /// The identities of this cluster's pods.
     pub fn own_identities(&self) -> impl Iterator<Item = (u32, &Subject)> {
+        self.own_identities_in(&self.policies.records)
+    }
+
+    pub(super) fn own_identities_in<'a>(
+        &'a self,
+        records: &'a PolicyRecords,
+    ) -> impl Iterator<Item = (u32, &'a Subject)> {
         let cluster_id = u32::from(self.settings.cluster_id);
         let first = cluster_id << self.settings.split.local_bits();
-        let subjects = self.policies.records.subjects.iter_from(&first);
+        let subjects = records.subjects.iter_from(&first);
         subjects
             .take_while(move |(identity, _)| {
                 self.settings.split.cluster_of(**identity) == cluster_id

@@ -43,6 +43,19 @@ impl Retained {
         self.earlier = earlier;
     }
 
+    pub(crate) const fn earlier(&self) -> &PolicyRecords {
+        &self.earlier
+    }
+
+    /// Returns the labels that `now` has although the store lacks them.
+    pub(crate) fn lost_labels(&self, now: &PolicyRecords) -> PolicyRecords {
+        let labels = |id: &u32| Some((*id, now.subjects.get(id)?.clone()));
+        PolicyRecords {
+            subjects: self.subjects.iter().filter_map(labels).collect(),
+            ..PolicyRecords::default()
+        }
+    }
+
     pub(crate) fn begin_listing(&mut self, records: PolicyRecords) {
         // Otherwise `records` are part of a listing that broke off.
         if std::mem::take(&mut self.is_merged) {

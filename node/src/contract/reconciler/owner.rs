@@ -148,6 +148,9 @@ impl Reconciler {
             .advance(model.applied().clone(), refused, changed);
         if is_synced {
             send_if_new(&self.synced, true);
+            if !model.is_provisional() {
+                send_if_new(&self.ready, true);
+            }
         }
         for feature in self.features.all() {
             feature.published(&snapshot);

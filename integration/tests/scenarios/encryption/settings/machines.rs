@@ -192,7 +192,7 @@ async fn a_revoked_vm_behind_nat_sends_no_clear_text_after_a_reboot() -> Result<
                 Ok(vm.paste(&ping).await.err())
             })
             .await?;
-            // Only an agent with empty maps, as after a reboot, reads its cached records.
+            // A reboot empties the maps, so only the cached records keep the VM from sending in clear text.
             vm.paste(&format!("{STOP}; rm -r /sys/fs/bpf/clustermesh*"))
                 .await?;
             vm.paste(START).await?;

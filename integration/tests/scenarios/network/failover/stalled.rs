@@ -1,7 +1,5 @@
 //! A node dies while the agent's disk, and then its policy compiler, make no progress.
 
-use std::fs::{self, OpenOptions};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -11,7 +9,6 @@ use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{NAMESPACE, map_address, until, workload};
-use nix::sys::stat::Mode;
 
 use super::world::{serve, service};
 
@@ -71,22 +68,16 @@ async fn stall(lab: &mut Lab) -> Result<()> {
     until_listed(&maps, &far, true).await?;
     a.wait_converged().await?;
 
-    // The agent compares a file with its new contents first, and so waits at a pipe until the other end closes.
-    let file = node.state_folder().join("policies.json");
-    nix::unistd::mkfifo(&file, Mode::S_IRWXU)?;
-    a.apply(&policy(1)).await?;
-    let pipe = until("the agent stores the policy", || async {
-        Ok(OpenOptions::new()
-            .write(true)
-            .custom_flags(libc::O_NONBLOCK)
-            .open(&file)
-            .ok())
-    })
-    .await?;
-    fails_over(a, &maps, &client, &far).await?;
-    drop(pipe);
-    a.wait_converged().await?;
-    ensure!(fs::metadata(&file)?.is_file());
+    for (thread, port) in [("record-cache", 3), ("state-writer", 4)] {
+        let stopped = until(&format!("{thread} is stopped"), || async {
+            node.agent()?.stop_thread(thread)
+        })
+        .await?;
+        a.apply(&policy(port)).await?;
+        fails_over(a, &maps, &client, &far).await?;
+        drop(stopped);
+        a.wait_converged().await?;
+    }
 
     let compiler = until("the compiler is stopped", || async {
         node.agent()?.stop_thread("policy-compiler")

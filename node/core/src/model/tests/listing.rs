@@ -46,3 +46,15 @@ fn after_a_new_listing_lists_get_numbers_that_none_has_had() {
     settle(&mut model);
     assert!(number(&model) > before);
 }
+
+#[test]
+fn a_provisional_listing_is_settled_only_by_the_next_one() {
+    let mut model = model_of(Tables::default());
+    model.observe(Observation::ListingBegins);
+    model.observe(Observation::Provisional(true));
+    model.observe(Observation::ListingEnds);
+    assert!(model.is_listed() && !model.is_settled() && !model.is_trusted());
+    model.observe(Observation::ListingBegins);
+    model.observe(Observation::ListingEnds);
+    assert!(model.is_trusted());
+}

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::{PortPrefix, PortSet, Rule, Share, Subjects, cluster_ips, tiers};
 use crate::policy::cilium::Selecting;
 use crate::policy::{PolicyRecords, Subject};
+use crate::records::PROTOCOL_UDP;
 
 /// The DNS rules of one identity. Agents store them: fields are only added, with a default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +72,17 @@ impl DnsRules {
         let possible = named.chain([IDENTITY_ANY, IDENTITY_WORLD]);
         let verdicts: BTreeSet<bool> = possible.filter_map(verdict).collect();
         verdicts.first().copied().filter(|_| verdicts.len() == 1)
+    }
+
+    /// The names that the pod may ask any server for; `None` = all. It stands in for [`PolicyRecords::asked_names`] while the
+    /// policies are unknown.
+    #[must_use]
+    pub fn asked_names(&self) -> Option<Vec<CiliumName>> {
+        let query = PortSet::range(PROTOCOL_UDP, (DNS_PORT, DNS_PORT));
+        let lifts =
+            |of: &DnsRule| of.names.is_none() && PortSet::of(&of.ports).and(&query) == query;
+        let names = self.0.iter().flat_map(|rule| rule.names.iter().flatten());
+        (!self.0.iter().any(lifts)).then(|| names.cloned().collect())
     }
 
     /// For L7 visibility: redirects the queries of identity `own` to servers in its cluster, and allows every name.
