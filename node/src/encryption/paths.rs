@@ -39,7 +39,7 @@ use tracing::debug;
 use super::EncryptionFeature;
 use super::devices::{DEVICE_NAMES, Encryption};
 use super::peers::has_session;
-use super::report::{RelayablePeer, Report, is_relayed};
+use super::report::{RelayablePeer, is_relayed};
 use crate::base::program::own_file;
 use crate::base::root_socket::listen_for_root;
 use crate::base::ticks;
@@ -48,8 +48,6 @@ use crate::contract::node::Node;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// A running forwarder finds a new agent within this time.
 const RECONNECTS_WITHIN: Duration = Duration::from_secs(1);
-/// A new agent waits so long for a server before it uses `relay.servers` without one.
-const SERVER_WAIT_MS: u64 = 3_000;
 /// After so many polls without a report, the forwarder counts as hung.
 const SILENT_POLLS_MAX: u32 = 5;
 /// After so many it is killed. Polls stand still while the machine or this agent does, which a clock would not.
@@ -228,7 +226,6 @@ impl Task {
             return Ok(true);
         };
         let report = devices.report();
-        let clusters = clusters.or_else(|| self.clusters_without_server(&report));
         // Until then, a running forwarder keeps what the last agent gave it.
         let Some(clusters) = clusters.filter(|_| report.is_listed) else {
             // One without settings sends no reports.
@@ -314,20 +311,6 @@ impl Task {
             self.start_forwarder()?;
         }
         Ok(is_idle && is_clean && !self.has_child())
-    }
-
-    /// Nodes relay also while no server names the relayed peers. Those that use the forwarder now then stay with it.
-    fn clusters_without_server(&self, report: &Report) -> Option<Vec<String>> {
-        let config = &self.feature.node.config;
-        if config.relay.servers.is_empty() || self.clock.now_ms() < SERVER_WAIT_MS {
-            return None;
-        }
-        let peers = report.relayable_peers();
-        let relayed = peers
-            .iter()
-            .filter(|peer| *peer.cluster != *config.cluster && is_on_loopback(peer));
-        let clusters = BTreeSet::from_iter(relayed.map(|peer| peer.cluster.to_string()));
-        Some(Vec::from_iter(clusters))
     }
 
     /// Whether the peer's relays are those of `relay.servers`, if there are any.

@@ -12,7 +12,7 @@ use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::until_epoch;
 use clustermesh_integration::scenario::{self, NAMESPACE, until, workload};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
 
 const DB_PORT: u16 = 5432;
 const WEB_PORT: u16 = 80;
@@ -263,10 +263,11 @@ async fn machines_without_a_direct_way_use_a_relay_until_there_is_one() {
         assert!(metrics.contains(&series), "{series} is missing");
     }
 
-    // The relay needs no server, also when its agent restarts.
+    // The relay needs no server, also when its agent and its forwarder restart.
     let a = lab.cluster_mut(0);
     a.stop_server(Signal::SIGTERM).await.unwrap();
     a.node_mut(0).stop_agent(Signal::SIGTERM).await.unwrap();
+    kill(a.node(0).forwarder_pid().unwrap(), Signal::SIGKILL).unwrap();
     a.node_mut(0).start_agent().await.unwrap();
     until_both_reach(&web, &machines[1], addresses[1]).await;
     a.restart_server().await.unwrap();
