@@ -12,7 +12,7 @@
 //! numbered in their field `revision`, and the number of the last one is written to the run directory before the kernel gets it.
 //! That directory is in memory, and lives as long as the eBPF maps do.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufReader, Read, Seek as _, Write as _};
@@ -31,7 +31,7 @@ use clustermesh_api::manifest::ManifestKind;
 use clustermesh_conditions::catalogue::agent::RECORD_CACHE_FAILS;
 use clustermesh_process::files::{PRIVATE, sync_directory_of, temporary_of};
 use clustermesh_rpc::v1::agent_watch_response::Message;
-use clustermesh_rpc::v1::{AgentWatchResponse, Listing, StreamStart};
+use clustermesh_rpc::v1::{AgentWatchResponse, Listing, StreamStart, Watermarks};
 use prost::Message as _;
 use tokio::sync::oneshot;
 use tracing::warn;
@@ -77,6 +77,8 @@ pub struct RecordCache {
     queue: Sender<Request>,
     queued_bytes: Arc<AtomicUsize>,
     has_gap: bool,
+    /// The peers of which the log has a watermark from this stream.
+    synced: HashSet<String>,
     mark: File,
     /// The number of the last change. Each run begins at a random one, so that no older log ends with the same.
     number: i64,
@@ -104,6 +106,7 @@ impl RecordCache {
             queue,
             queued_bytes,
             has_gap: false,
+            synced: HashSet::new(),
             mark,
             number: rand::random_range(0..i64::MAX / 2),
             findings,
@@ -120,6 +123,16 @@ impl RecordCache {
         let Some(mut message) = response.message.as_ref().and_then(worth_keeping) else {
             return;
         };
+        // A peer's first watermark shows that its records are complete. Without it, the model would keep that peer's dead backends.
+        if let Message::Watermarks(all) = &mut message {
+            all.watermarks
+                .retain(|of| self.synced.insert(of.cluster.clone()));
+            if all.watermarks.is_empty() {
+                return;
+            }
+        } else if matches!(message, Message::Start(_)) {
+            self.synced.clear();
+        }
         let mut is_dropped = self.queued_bytes.load(Relaxed) > QUEUED_BYTES_MAX;
         if let Some(number) = number_of(&mut message) {
             self.number += 1;
@@ -177,7 +190,7 @@ fn worth_keeping(message: &Message) -> Option<Message> {
         !left_out.iter().any(|of| kv.key.starts_with(of.as_bytes()))
     };
     match message {
-        Message::Start(_) => Some(message.clone()),
+        Message::Start(_) | Message::Watermarks(_) => Some(message.clone()),
         Message::Listing(listing) => {
             let mut listing = listing.clone();
             listing.kvs.retain(is_kept);
@@ -273,6 +286,7 @@ fn read(state_dir: &Path) -> io::Result<(End, impl Iterator<Item = Message> + us
     let hash = move |kv: &KeyValue| hashers.each_ref().map(|of| of.hash_one(&kv.key));
     let (mut latest, mut count) = (HashMap::new(), 0_usize);
     let (mut start, mut is_complete) = (None::<StreamStart>, false);
+    let mut synced = BTreeMap::new();
     let (mut file, mut end) = (open()?, End::default());
     let length = file.get_ref().metadata()?.len();
     while let Some(mut message) = read_message(&mut file) {
@@ -304,6 +318,11 @@ fn read(state_dir: &Path) -> io::Result<(End, impl Iterator<Item = Message> + us
                 });
             }
             Message::Listing(listing) => is_complete |= listing.last,
+            Message::Watermarks(all) => synced.extend(
+                all.watermarks
+                    .into_iter()
+                    .map(|of| (of.cluster.clone(), of)),
+            ),
             _ => {}
         }
     }
@@ -323,8 +342,11 @@ fn read(state_dir: &Path) -> io::Result<(End, impl Iterator<Item = Message> + us
         })
     });
     let parts = parts.filter(|part| part.last || !part.kvs.is_empty());
+    synced.retain(|cluster, _| start.peers.contains(cluster));
+    let watermarks = Vec::from_iter(synced.into_values());
+    let synced = (!watermarks.is_empty()).then_some(Message::Watermarks(Watermarks { watermarks }));
     let messages = std::iter::once(Message::Start(start)).chain(parts.map(Message::Listing));
-    Ok((end, messages))
+    Ok((end, messages.chain(synced)))
 }
 
 struct Writer {

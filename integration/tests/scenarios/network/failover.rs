@@ -81,6 +81,21 @@ async fn a_local_service_moves_to_the_other_cluster_when_the_node_with_its_backe
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_agent_that_has_started_without_servers_leaves_a_peers_dead_backend() {
+    let mut world = World::new(config(), "none", &[(0, 0), (1, 1)]).await;
+    let mut client = world.client(0, &["web-a1", "web-b2"]).await;
+    crate::cache::restart_alone(world.lab.cluster_mut(0))
+        .await
+        .unwrap();
+    let event_ms = now_ms();
+    let cut_ms = world.power_off_node(1, 1, event_ms).await;
+    client
+        .judge(event_ms, cut_ms + NODE_MS_MAX, &["web-a1"])
+        .await;
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dead_cluster_leaves_the_service_of_an_encrypted_mesh() {
     let config = LabConfig {
         encryption: "mode = \"all\"\nstrict = true",
