@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clustermesh_api::limits::MAX_PEERS;
+use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::peer_secret::Peer;
 use clustermesh_client::trust::read;
 use clustermesh_kubernetes_secrets::calls::Said as _;
@@ -32,7 +33,7 @@ pub(super) struct Peers {
     cache: PathBuf,
     /// The Secret's entries when they were last read.
     stored: BTreeMap<String, Peer>,
-    /// The last usable version of each. A damaged edit must not disconnect a peer.
+    /// The last usable version of each, or else the damaged one. A peer that is not configured would lose its records and its traffic.
     usable: BTreeMap<String, (Peer, PeerConfig)>,
     /// Whether the cache and the CA's ConfigMap have `stored`.
     is_noted: bool,
@@ -155,10 +156,22 @@ impl Peers {
         }
     }
 
+    /// Whether a peer of this name may be configured at all.
+    fn check_name(&self, name: &str) -> Result<()> {
+        let count = self.usable.len() + self.config.peers.len();
+        ensure!(
+            self.usable.contains_key(name) || count < MAX_PEERS,
+            "the limit is {MAX_PEERS} peers"
+        );
+        ensure!(
+            self.config.cluster.iter().all(|own| own.name != name),
+            "it is this cluster's own name"
+        );
+        Ok(check_cluster_name(name)?)
+    }
+
     fn check(&self, name: &str, peer: &Peer) -> Result<()> {
-        let has_room = self.usable.contains_key(name)
-            || self.usable.len() + self.config.peers.len() < MAX_PEERS;
-        ensure!(has_room, "the limit is {MAX_PEERS} peers");
+        ensure!(*peer != Peer::default(), "it is not the JSON of a peer");
         let settings = settings(name, peer, None, &self.cache, &mut PemSet::default());
         let checked = self.config.check_peer(&settings);
         checked.map_err(|(field, reason)| anyhow!("{field}: {reason}"))?;
@@ -171,20 +184,22 @@ impl Peers {
         self.usable.retain(|name, _| stored.contains_key(name));
         let mut fault = None;
         for (name, peer) in &stored {
-            if self.usable.get(name).is_some_and(|(held, _)| held == peer) {
-                continue;
+            let earlier = self.usable.get(name);
+            let (checked, is_taken) = match self.check_name(name).map(|()| self.check(name, peer)) {
+                Ok(Ok(())) => (Ok(()), earlier.is_none_or(|(held, _)| held != peer)),
+                // The peers of the shared CA have their certificate in common.
+                Ok(damaged) => (damaged, earlier.is_none() && !peer.shared_ca),
+                Err(error) => (Err(error), false),
+            };
+            if is_taken {
+                let earlier = earlier.map(|(_, settings)| settings);
+                let settings = settings(name, peer, earlier, &self.cache, &mut self.pems);
+                self.usable.insert(name.clone(), (peer.clone(), settings));
             }
-            match self.check(name, peer) {
-                Ok(()) => {
-                    let earlier = self.usable.get(name).map(|(_, settings)| settings);
-                    let settings = settings(name, peer, earlier, &self.cache, &mut self.pems);
-                    self.usable.insert(name.clone(), (peer.clone(), settings));
-                }
-                Err(error) => {
-                    fault = Some(format!(
-                        "{name}: {error:#}; connect or disconnect the two clusters"
-                    ))
-                }
+            if let Err(error) = checked {
+                fault = Some(format!(
+                    "{name}: {error:#}; connect or disconnect the two clusters"
+                ));
             }
         }
         self.unusable.set(fault);

@@ -275,20 +275,16 @@ pub async fn publish(
     Ok(())
 }
 
-/// Returns the clusters that `clustermesh connect` has written, by name.
+/// Returns the clusters that `clustermesh connect` has written, by name. An unreadable entry is empty, so that it holds up no other.
+/// The server reports it.
 ///
 /// # Errors
-/// The API server does not answer, or the Secret is damaged or [lost](LostSecret).
+/// The API server does not answer, or the Secret is [lost](LostSecret).
 pub async fn peers(client: &Client, namespace: &str) -> Result<BTreeMap<String, Peer>> {
     let data = read_secret(client, namespace, PEERS, PEER_NAMES).await?;
-    data.unwrap_or_default()
-        .into_iter()
-        .map(|(name, value)| {
-            let peer = serde_json::from_slice(&value.0)
-                .with_context(|| format!("{name} in Secret {namespace}/{PEERS}"))?;
-            Ok((name, peer))
-        })
-        .collect()
+    let entries = data.unwrap_or_default().into_iter();
+    let parse = |value: ByteString| serde_json::from_slice(&value.0).unwrap_or_default();
+    Ok(entries.map(|(name, value)| (name, parse(value))).collect())
 }
 
 /// The names of the peers, separated by commas.

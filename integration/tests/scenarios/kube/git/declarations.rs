@@ -200,6 +200,34 @@ async fn a_new_peer_is_dialled_at_once_and_kept_through_a_damaged_edit_and_a_res
     )
     .await?;
     a.until_peers(&[("b", true)]).await;
+
+    // A new pod finds an entry that is not even JSON. It starts, and keeps the peer's records until the entry is whole.
+    server.stop(Signal::SIGKILL).await?;
+    a.put_secret("clustermesh-peers", &[("b", "{"), ("north", &intact)])
+        .await;
+    let server = a.machine.start().await;
+    until("the status names the entry and the other peer", || async {
+        let status = a.machine.cli(&["status", "-o", "json"]).await?;
+        Ok(
+            (status.contains("b: it is not the JSON") && status.contains("\"north\""))
+                .then_some(()),
+        )
+    })
+    .await?;
+    let mut curl = a.machine.node.command(std::path::Path::new("curl"));
+    curl.current_dir(a.machine.folder.join("out"))
+        .args(
+            "--fail --noproxy * --cacert ca.crt --cert operator.crt --key operator.key".split(' '),
+        )
+        // The key is `cilium/cluster-config/b`.
+        .args([
+            "--data",
+            r#"{"key": "Y2lsaXVtL2NsdXN0ZXItY29uZmlnL2I="}"#,
+            "https://127.0.0.1:12379/v3/kv/range",
+        ]);
+    assert!(String::from_utf8(run(&mut curl).await?.stdout)?.contains("kvs"));
+    a.put_secret("clustermesh-peers", &[("b", &intact)]).await;
+    a.until_peers(&[("b", true)]).await;
     drop((server, other));
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
