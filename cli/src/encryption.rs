@@ -54,10 +54,11 @@ pub async fn run(global: &GlobalArgs, args: &EncryptionArgs) -> Result<()> {
             }
             EncryptionCommand::Rotate(_) => "rotate".to_owned(),
         };
+        agent::run(global, &args.agent, &cluster, format!("encryption {line}")).await?;
         if matches!(args.command, EncryptionCommand::Rotate(_)) {
             crate::authorship::record(global, "all nodes", "key rotation ordered", json!({})).await;
         }
-        return agent::run(global, &args.agent, &cluster, format!("encryption {line}")).await;
+        return Ok(());
     }
     let channel = local::connect(&args.agent.socket)
         .await
