@@ -148,6 +148,9 @@ impl Traffic {
         );
         let lost = datagrams["lost"].as_f64();
         let lost = lost.with_context(|| format!("no count of lost datagrams: {datagrams}"))?;
+        // A connection that is open when the programs go only stalls, so the datagrams alone may show an outage. A busy machine drops a few.
+        let sent = datagrams["sent"].as_f64().unwrap_or_default();
+        ensure!(lost * 10.0 < sent, "datagrams: {datagrams}");
         let text = format!(
             "agent away {} ms: 0 resets, 0 of {} connects failed, {lost} of {} datagrams lost, longest echo {:.0} ms",
             away.as_millis(),
