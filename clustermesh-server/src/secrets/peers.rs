@@ -193,7 +193,11 @@ impl Peers {
             };
             if is_taken {
                 let earlier = earlier.map(|(_, settings)| settings);
-                let settings = settings(name, peer, earlier, &self.cache, &mut self.pems);
+                let mut settings = settings(name, peer, earlier, &self.cache, &mut self.pems);
+                // Its link cannot start, and is tried again only for other settings. A repaired certificate alone would be none.
+                if checked.is_err() {
+                    settings.origin = Origin::Secret(String::new());
+                }
                 self.usable.insert(name.clone(), (peer.clone(), settings));
             }
             if let Err(error) = checked {

@@ -228,6 +228,17 @@ async fn a_new_peer_is_dialled_at_once_and_kept_through_a_damaged_edit_and_a_res
     assert!(String::from_utf8(run(&mut curl).await?.stdout)?.contains("kvs"));
     a.put_secret("clustermesh-peers", &[("b", &intact)]).await;
     a.until_peers(&[("b", true)]).await;
+
+    // After a renewal, the repair of a certificate changes no setting.
+    server.stop(Signal::SIGKILL).await?;
+    of_b["renewedFrom"] = "first".into();
+    let intact = of_b.to_string();
+    of_b["certificate"] = "damaged".into();
+    a.put_secret("clustermesh-peers", &[("b", &of_b.to_string())])
+        .await;
+    let server = a.machine.start().await;
+    a.put_secret("clustermesh-peers", &[("b", &intact)]).await;
+    a.until_peers(&[("b", true)]).await;
     drop((server, other));
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
