@@ -14,15 +14,20 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, unix};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tonic::transport::server::Connected;
-use tracing::{debug, error};
+use tracing::error;
 
 use crate::Drain;
 use crate::permits::Permits;
-use crate::step::{Purpose, Step};
+use crate::step::{self, Purpose, Step};
 
 /// Without a pause, the loop would spin while the process has no free file descriptor.
 const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
+/// A queueing port counts as full after all its slots were taken for this long.
+const FULL_AFTER: Duration = Duration::from_secs(5);
+/// A port counts as full for this long after its last refusal.
+const FULL_LASTS: Duration = Duration::from_secs(60);
 
 /// A listening socket.
 pub trait Socket: Send + Sync + 'static {
@@ -73,7 +78,7 @@ enum Limit<A> {
     Refuse(Admit<A>),
 }
 
-/// A socket with a limit on its connections. Its name completes "cannot accept connections on ...".
+/// A socket with a limit on its connections. A condition has its name while it is full.
 pub struct Listener<S: Socket> {
     name: &'static str,
     socket: S,
@@ -119,7 +124,14 @@ impl<S: Socket> Listener<S> {
         let step = Step::new(Purpose::Task, "cannot accept connections");
         loop {
             let queued = match &self.limit {
-                Limit::Queue(slots) => Arc::clone(slots).acquire_owned().await.ok(),
+                Limit::Queue(slots) => {
+                    let free = timeout(FULL_AFTER, Arc::clone(slots).acquire_owned());
+                    let Ok(slot) = free.await else {
+                        self.report_full("new ones wait");
+                        continue;
+                    };
+                    slot.ok()
+                }
                 Limit::Refuse(_) => None,
             };
             let (stream, remote) = match self.socket.next().await {
@@ -139,9 +151,14 @@ impl<S: Socket> Listener<S> {
             };
             match slot {
                 Some(slot) => return (stream, remote, slot),
-                None => debug!(?remote, "refused a connection on {}", self.name),
+                None => self.report_full(format_args!("refused {remote:?}")),
             }
         }
+    }
+
+    fn report_full(&self, effect: impl fmt::Display) {
+        let error = format_args!("too many connections; {effect}");
+        step::fail_for(FULL_LASTS, Purpose::Accept, self.name, error);
     }
 
     /// Runs `connection` in a task for each client. When the drain begins, it closes the socket and waits for the
@@ -280,6 +297,11 @@ mod tests {
         stream.write_u8(byte).await.is_ok() && stream.read_u8().await.is_ok()
     }
 
+    fn is_full(begin: &str) -> bool {
+        let mut failing = step::failing().into_iter();
+        failing.any(|(purpose, cause)| purpose == Purpose::Accept && cause.starts_with(begin))
+    }
+
     #[tokio::test]
     async fn a_panic_closes_one_connection_and_frees_its_slot() {
         let (socket, address) = bound().await;
@@ -294,11 +316,14 @@ mod tests {
     #[tokio::test]
     async fn connections_beyond_the_permits_are_closed() {
         let (socket, address) = bound().await;
-        let listener = Listener::per_address("a port", socket, Permits::new(9, 1));
+        let listener = Listener::per_address("a small port", socket, Permits::new(9, 1));
         let serving = tokio::spawn(listener.serve_until_dropped(echo));
         let mut first = TcpStream::connect(address).await.unwrap();
         let mut second = TcpStream::connect(address).await.unwrap();
         assert!(echoes(&mut first, 1).await && !echoes(&mut second, 1).await);
+        assert!(is_full(
+            "a small port: too many connections; refused 127.0.0.1:"
+        ));
         serving.abort();
         assert!(first.read_u8().await.is_err());
     }
@@ -339,11 +364,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stream_of_connections_outlasts_errors_and_keeps_the_limit() {
         let started = tokio::time::Instant::now();
-        let listener = Listener::queueing("a port", Failing(3.into()), 1);
+        let listener = Listener::queueing("a queue", Failing(3.into()), 1);
         let mut incoming = Box::pin(listener.incoming());
         let first = incoming.next().await.unwrap().unwrap();
         assert_eq!(started.elapsed(), 3 * ACCEPT_ERROR_PAUSE);
-        assert!(incoming.next().now_or_never().is_none());
+        assert!(timeout(FULL_AFTER / 2, incoming.next()).await.is_err() && !is_full("a queue"));
+        assert!(timeout(FULL_AFTER, incoming.next()).await.is_err());
+        assert!(is_full("a queue: too many connections; new ones wait"));
         drop(first);
         assert!(incoming.next().await.is_some());
     }

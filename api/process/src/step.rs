@@ -6,11 +6,15 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 /// It has at most one entry for each [`Step`] that exists.
 static FAILING: Mutex<BTreeMap<u64, (Purpose, String)>> = Mutex::new(BTreeMap::new());
+/// The steps of [`fail_for`] by their failure, each with the end of its fault.
+static RECENT: Mutex<BTreeMap<&'static str, (Step, Instant)>> = Mutex::new(BTreeMap::new());
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 /// Whether this process reads the list. Otherwise the log has the only warning.
 static IS_REPORTED: AtomicBool = AtomicBool::new(false);
@@ -39,6 +43,10 @@ pub enum Purpose {
     Limit,
     /// Reads certificate files.
     Certificate,
+    /// Takes connections, up to a limit.
+    Accept,
+    /// Issues certificates to members.
+    Enrol,
     /// Any other background work.
     Task,
 }
@@ -112,10 +120,27 @@ impl Drop for Step {
     }
 }
 
+/// Reports a fault that no success ends, such as a refusal. It ends `lasts` after the last call with the same `failure`.
+pub fn fail_for(lasts: Duration, purpose: Purpose, failure: &'static str, error: impl Display) {
+    let (mut recent, end) = (recent(), Instant::now() + lasts);
+    let new = || (Step::new(purpose, failure), end);
+    let (step, until) = recent.entry(failure).or_insert_with(new);
+    step.fail(error);
+    *until = end;
+}
+
+/// Ends the faults whose time is over.
+fn recent() -> MutexGuard<'static, BTreeMap<&'static str, (Step, Instant)>> {
+    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    recent.retain(|_, (_, until)| Instant::now() < *until);
+    recent
+}
+
 /// The purpose and cause of each step that fails now.
 #[must_use]
 pub fn failing() -> Vec<(Purpose, String)> {
     IS_REPORTED.store(true, Ordering::Relaxed);
+    drop(recent());
     lock().values().cloned().collect()
 }
 
@@ -149,5 +174,18 @@ mod tests {
         );
         drop(second);
         assert!(failing().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fault_without_a_success_lasts_while_it_recurs() {
+        let lasts = Duration::from_secs(12);
+        let is_listed = || failing().contains(&(Purpose::Task, "cannot count: no leader".into()));
+        for _ in 0..3 {
+            fail_for(lasts, Purpose::Task, "cannot count", "no leader");
+            tokio::time::sleep(lasts / 2).await;
+            assert!(is_listed());
+        }
+        tokio::time::sleep(lasts).await;
+        assert!(!is_listed());
     }
 }

@@ -1,5 +1,6 @@
 //! `clustermesh.v1.Enrolment`: checks a proof, and signs.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -16,6 +17,7 @@ use clustermesh_decisions::enrolment::{
 use clustermesh_decisions::services::CONNECTOR_LABEL;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::permits::Permits;
+use clustermesh_process::step::{self, Purpose};
 use clustermesh_rpc::v1::enrol_request::Proof;
 use clustermesh_rpc::v1::enrolment_server::Enrolment;
 use clustermesh_rpc::v1::{EnrolRequest, EnrolResponse, RenewRequest};
@@ -46,6 +48,8 @@ const WAITING_OF_ONE_NETWORK_MAX: usize = 50;
 const CONNECTORS_MAX: usize = 64;
 /// A connector without a session is revoked after this time. One that was only cut off joins again.
 const CONNECTOR_FORGOTTEN_SECONDS: u32 = 120;
+/// A refusal stays a condition for this long.
+const REFUSAL_LASTS: Duration = Duration::from_secs(60);
 
 /// The service; both ports have one.
 #[derive(Debug)]
@@ -142,8 +146,19 @@ impl EnrolmentService {
             };
             self.count(&status);
             // Strangers must not fill the log.
-            if !matches!(refusal, Refusal::UnknownToken(_) | Refusal::NoAnswer(_)) {
+            if let Refusal::NoAnswer(error) = &refusal {
+                crate::retried::failed("cannot check the token of a pod or user", error);
+            } else if !matches!(refusal, Refusal::UnknownToken(_)) {
                 warn!(node, %refusal, "refused a pod's request for a certificate");
+            }
+            if !matches!(
+                refusal,
+                Refusal::UnknownToken(_)
+                    | Refusal::NoAnswer(_)
+                    | Refusal::Stranger { .. }
+                    | Refusal::RevokedUser(_)
+            ) {
+                report_refusal("refused a pod's certificate", &node, &refusal);
             }
             status
         })?;
@@ -429,6 +444,13 @@ impl EnrolmentService {
         if !matches!(error, EnrolmentError::Predecessor(_)) {
             self.count(&status);
             warn!(node, ?from, %error, "refused a request for a certificate");
+            let is_revoked = matches!(
+                error,
+                EnrolmentError::Revoked(_) | EnrolmentError::KeyRevoked(_)
+            );
+            if !is_revoked && !is_of_stranger(&error) {
+                report_refusal("refused a machine's certificate", node, &error);
+            }
         }
         status
     }
@@ -438,6 +460,12 @@ impl EnrolmentService {
         let refused = &self.shared.metrics.refused;
         refused.get_or_create(&ReasonLabels { reason }).inc();
     }
+}
+
+/// Nobody may be watching a machine that joins at its first boot.
+fn report_refusal(failure: &'static str, node: &str, error: &impl Display) {
+    let error = format_args!("{node}: {error}");
+    step::fail_for(REFUSAL_LASTS, Purpose::Enrol, failure, error);
 }
 
 /// SHA-256 of the request's public key, in hex.
@@ -454,9 +482,10 @@ type EnrolmentRefusal = CommitError<EnrolmentError>;
 /// Returns whether the caller must wait if it is refused so often. All other refusals are for those who have a token's
 /// secret or an approved key.
 fn is_failure(refusal: &EnrolmentRefusal) -> bool {
-    let CommitError::Refused(error) = refusal else {
-        return false;
-    };
+    matches!(refusal, CommitError::Refused(error) if is_of_stranger(error))
+}
+
+fn is_of_stranger(error: &EnrolmentError) -> bool {
     matches!(
         error,
         EnrolmentError::UnknownToken

@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::{
-    HISTORY_FAILING, REPLICA_UNREACHABLE, SERVER_TASK_FAILS,
+    ENROLMENT_REFUSED, HISTORY_FAILING, REPLICA_UNREACHABLE, SERVER_TASK_FAILS,
 };
+use clustermesh_conditions::catalogue::steps::PORT_FULL;
 use clustermesh_conditions::servers::store_alarm;
+use clustermesh_process::step::{self, Purpose};
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
 
 use crate::metrics::Flag;
-use crate::retried;
 use crate::store::Store;
 
 /// Every message to another replica has them.
@@ -23,7 +24,7 @@ const TOLD_STEPS_MAX: usize = 16;
 pub struct ReplicaHealth {
     own_history_failing: Flag,
     faults: Arc<Mutex<BTreeSet<(ReplicaId, Fault)>>>,
-    failing_steps: Arc<Mutex<BTreeMap<ReplicaId, Vec<String>>>>,
+    failing_steps: Arc<Mutex<BTreeMap<ReplicaId, Vec<Condition>>>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,12 +56,19 @@ impl ReplicaHealth {
         }
     }
 
-    pub(super) fn own_failing_steps() -> Vec<String> {
-        retried::causes().take(TOLD_STEPS_MAX).collect()
+    /// These conditions have no object yet.
+    pub(super) fn own_failing_steps() -> Vec<Condition> {
+        let raise = |(purpose, cause)| match purpose {
+            Purpose::Accept => PORT_FULL.raise("", cause),
+            Purpose::Enrol => ENROLMENT_REFUSED.raise("", cause),
+            _ => SERVER_TASK_FAILS.raise("", cause),
+        };
+        let failing = step::failing().into_iter();
+        failing.take(TOLD_STEPS_MAX).map(raise).collect()
     }
 
-    pub(super) fn set_failing_steps(&self, replica: ReplicaId, causes: Vec<String>) {
-        self.failing_steps.lock().insert(replica, causes);
+    pub(super) fn set_failing_steps(&self, replica: ReplicaId, steps: Vec<Condition>) {
+        self.failing_steps.lock().insert(replica, steps);
     }
 
     /// Counts this replica, and the others that take its messages.
@@ -83,19 +91,16 @@ impl ReplicaHealth {
         };
         let mut found = Vec::new();
         let own = object(store.member_id()).unwrap_or_else(|| "server".to_owned());
-        for cause in retried::causes() {
-            found.push(SERVER_TASK_FAILS.raise(&own, cause));
-        }
-        self.failing_steps.lock().retain(|replica, causes| {
-            let raise = |object| {
-                found.extend(
-                    causes
-                        .iter()
-                        .map(|cause| SERVER_TASK_FAILS.raise(&object, cause)),
-                )
-            };
-            object(*replica).map(raise).is_some()
-        });
+        let mut add = |object: String, steps: &[Condition]| {
+            found.extend(steps.iter().map(|step| Condition {
+                object: object.clone(),
+                ..step.clone()
+            }));
+        };
+        add(own, &Self::own_failing_steps());
+        self.failing_steps
+            .lock()
+            .retain(|replica, steps| object(*replica).map(|name| add(name, steps)).is_some());
         for alarm in store.read(|state| Vec::from_iter(state.alarms())) {
             // An alarm outlasts its replica, and etcd's clients may raise one for any id.
             let object = object(alarm.member_id).unwrap_or_else(|| "store".to_owned());

@@ -169,7 +169,8 @@ fn of_step((purpose, cause): (Purpose, String)) -> Condition {
         Purpose::EgressSync => steps::EGRESS_SYNC_FAILS,
         Purpose::Limit => steps::LIMIT_REACHED,
         Purpose::Certificate => steps::CERTIFICATE_UNUSABLE,
-        Purpose::Task => steps::TASK_FAILS,
+        Purpose::Accept => steps::PORT_FULL,
+        Purpose::Enrol | Purpose::Task => steps::TASK_FAILS,
     };
     kind.raise("", cause)
 }

@@ -302,12 +302,15 @@ async fn forward(
 async fn serve_tcp(socket: TcpListener, resolver: Arc<impl Resolver>) {
     let admitting = Arc::clone(&resolver);
     let listener = Listener::refusing("the DNS port", socket, move |client: &SocketAddr| {
-        let client = Some(client.ip()).filter(|client| admitting.serves(*client))?;
-        admitting.permit(client)
+        // A stranger takes no permit, and does not make the port count as full. Its connection is closed below.
+        match admitting.serves(client.ip()) {
+            true => admitting.permit(client.ip()).map(Some),
+            false => Some(None),
+        }
     });
     let serve = move |stream, client: SocketAddr| {
         let resolver = Arc::clone(&resolver);
-        // The result is ignored: the client events when the connection ends.
+        // The result is ignored: the client notices when the connection ends.
         async move { drop(serve_connection(stream, client, resolver).await) }
     };
     listener.serve_until_dropped(serve).await;
@@ -318,6 +321,9 @@ async fn serve_connection(
     remote: SocketAddr,
     resolver: Arc<impl Resolver>,
 ) -> io::Result<()> {
+    if !resolver.serves(remote.ip()) {
+        return Ok(());
+    }
     let Some(client) = Client::of(&*resolver, remote, stream.local_addr()?, false) else {
         return Ok(());
     };

@@ -152,6 +152,11 @@ kinds! {
     SERVER_TASK_FAILS = "server-task-fails", Warning, check "server", grace 15,
     remedy "correct the file, port or setting that the cause names; the server's log says when it began";
 
+    /// Within the last minute, a server has refused a certificate to a machine or pod that is no stranger, so it has not joined.
+    /// Unknown tokens and revoked keys raise nothing.
+    ENROLMENT_REFUSED = "enrolment-refused", Warning, check "server",
+    remedy "do what the cause says; the server's log has each refusal";
+
     /// Work of the Kubernetes controller, or of a server's sidecar, keeps failing. The cause says what the cluster does without.
     KUBERNETES_TASK_FAILS = "kubernetes-task-fails", Warning, check "server", grace 30,
     remedy "correct the object, permission or volume that the cause names; the log of that pod says when it began";

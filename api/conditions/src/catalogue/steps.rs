@@ -17,6 +17,10 @@ kinds! {
     PORT_UNAVAILABLE = "port-unavailable", Warning, check "host", grace 15,
     remedy "stop the program that holds the port (`ss -ltnp`), or configure another port";
 
+    /// A port of an agent or server has turned connections away within the last minute, or keeps them waiting. Most ports also limit each client.
+    PORT_FULL = "port-full", Warning, check "host",
+    remedy "find the clients that hold its connections (`ss -tnp`), and stop them; docs/reference/limits.md has the limits";
+
     /// A VM's resolver does not ask the agent, so its programs cannot reach Services by name.
     VM_RESOLVER_FAILS = "vm-resolver-fails", Error, check "DNS", grace 15,
     remedy "run `clustermesh-vm doctor` there, and stop any program that rewrites /etc/resolv.conf";

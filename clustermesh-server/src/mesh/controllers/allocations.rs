@@ -39,15 +39,17 @@ pub async fn run(
             continue;
         }
         let is_due = released.elapsed() >= RELEASE_INTERVAL;
-        if is_due {
-            released = Instant::now();
-        } else if seen == Some(store.revision()) {
+        if !is_due && seen == Some(store.revision()) {
             continue;
         }
         seen = Some(store.revision());
-        if let Err(status) = pass(&planner, &settings, &gauges, is_due).await {
-            metrics.count_failure("identities");
-            retried::failed("cannot release unused identities", status.message());
+        match pass(&planner, &settings, &gauges, is_due).await {
+            Ok(()) if is_due => released = Instant::now(),
+            Ok(()) => {}
+            Err(status) => {
+                metrics.count_failure("identities");
+                retried::failed("cannot release unused identities", status.message());
+            }
         }
     }
 }
