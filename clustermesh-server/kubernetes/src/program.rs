@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
+use clustermesh_kubernetes_admin::access::{HopArgs, serve_hop};
 use clustermesh_kubernetes_admin::chart;
 use clustermesh_kubernetes_admin::cluster::{NODE_METRICS_PORT, SERVER_METRICS_PORT};
 use clustermesh_kubernetes_admin::connectivity::probe;
@@ -56,6 +57,8 @@ enum Command {
     /// Keep valid what `setup` has made, until SIGTERM: certificates, and the addresses of servers
     #[command(subcommand)]
     Renew(Setup),
+    /// Connect the port-forwards of readers and responders to the servers
+    Access(HopArgs),
     /// Store a single server's data for its next pod, if this one leaves a drained node
     HandOver(ServerArgs),
     /// Remove the CNI configuration from this pod's node
@@ -142,6 +145,10 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
         .await
         .context("neither in a pod nor with a kubeconfig")?;
     match command {
+        Command::Access(args) => tokio::select! {
+            served = serve_hop(client, args) => served,
+            signal = shutdown_signal() => Ok(signal?),
+        },
         Command::HandOver(args) => setup::hand_over(&client, &args).await,
         Command::Controller { args, upkeep } => {
             let _inspection =

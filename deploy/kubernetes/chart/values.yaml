@@ -356,6 +356,13 @@ controller:
     - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
   resources: {requests: {cpu: 50m, memory: 64Mi}}
 
+# The two pods through which readers and responders reach the server: docs/guides/cli.md. They need the pods' network.
+access:
+  nodeSelector: {kubernetes.io/os: linux}
+  tolerations:
+    - {key: CriticalAddonsOnly, operator: Exists}
+    - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+
 # External workloads: VMs can join with the command that `clustermesh vm token create` prints:
 # docs/guides/vms.md, "On Kubernetes".
 machines:

@@ -212,6 +212,8 @@ async fn commands(laptop: &Laptop, a: &KubeCluster, b: &KubeCluster) -> Result<f
     for forbidden in [
         "get secret clustermesh-ca",
         "exec clustermesh-server-0 -- clustermesh status",
+        // That pod has all loopback ports of its node.
+        "port-forward pod/clustermesh-server-0 :10248",
     ] {
         let asked = format!(
             "--as=system:serviceaccount:{NAMESPACE}:reader --namespace={PRODUCT_NAMESPACE} {forbidden}"
@@ -220,10 +222,7 @@ async fn commands(laptop: &Laptop, a: &KubeCluster, b: &KubeCluster) -> Result<f
             .kubectl(&asked)
             .await
             .is_err_and(|error| format!("{error:#}").contains("forbidden"));
-        ensure!(
-            is_refused,
-            "the reader gets at a private key by `kubectl {forbidden}`"
-        );
+        ensure!(is_refused, "the reader may run `kubectl {forbidden}`");
     }
     Ok(seconds)
 }

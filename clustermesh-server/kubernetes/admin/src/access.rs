@@ -2,10 +2,12 @@
 //!
 //! The user asks the API server for a token of the operator's service account, or else of the responder's or the reader's. RBAC decides.
 //! The server exchanges that token for a short-lived certificate, whose key stays in this process. All connections
-//! are port-forwards to the server's pods. The server tunnels those to agents, so a user needs no access to their pods.
+//! are port-forwards: an operator's to the server's pods, and those of the other roles to the access pods. The server tunnels them to
+//! agents, so a user needs no access to their pods.
 
 mod exec;
 mod forward;
+mod hop;
 mod installation;
 mod kubeconfig;
 mod pods;
@@ -36,6 +38,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::{AUDIENCE, CA, CERTIFICATE, OPERATOR, READER, RESPONDER, SERVER};
 pub(crate) use exec::AGENT_CONTAINER;
 pub use exec::{Ended, Pods};
+pub use hop::{HopArgs, serve_hop};
 pub(crate) use installation::USUAL_NAMESPACE;
 pub use installation::{Installation, NotInstalled, NotReady, wait_until_ready};
 pub(crate) use kubeconfig::{ApiError, Context};
@@ -57,8 +60,6 @@ pub struct Access {
     port: u16,
     /// The server's pods, beginning with the one that has answered.
     pods: Vec<String>,
-    /// The service account whose tokens the user gets.
-    account: &'static str,
     /// Why the user is no operator.
     refusal: Option<String>,
     /// By the wall clock, which goes on while a laptop sleeps.
@@ -68,6 +69,8 @@ pub struct Access {
 /// Everything that it takes to get the next certificate.
 struct Issuer {
     installation: Installation,
+    /// The service account whose tokens the user gets.
+    account: &'static str,
     /// The audience of the user's tokens that names the user.
     user: Option<String>,
     port: u16,
@@ -128,7 +131,7 @@ impl Access {
         let Some(ca) = ca else {
             return Err(installation.not_ready(&pods::describe(&pods)).into());
         };
-        let issuer = Issuer::new(installation, user, enrolment_port, &ca)?;
+        let issuer = Issuer::new(installation, account, user, enrolment_port, &ca)?;
         let (first, renewal) = issuer.enrol(&pods, &token).await?;
         let mut pods: Vec<String> = pods.into_iter().map(|pod| pod.name).collect();
         pods.sort_by_key(|pod| *pod != first);
@@ -136,7 +139,6 @@ impl Access {
             issuer,
             port,
             pods,
-            account,
             refusal,
             renewal: Mutex::new(renewal),
         })
@@ -172,7 +174,7 @@ impl Access {
     /// Whether the user may evacuate and drill, but is no operator.
     #[must_use]
     pub fn is_responder(&self) -> bool {
-        self.account == RESPONDER
+        self.issuer.account == RESPONDER
     }
 
     /// The permission that the user lacks for changes. `None` for an operator.
@@ -191,7 +193,11 @@ impl Access {
             let installation = self.installation();
             let (pods, token) = tokio::try_join!(
                 installation.server_pods(),
-                token(installation, self.account, self.issuer.user.as_deref())
+                token(
+                    installation,
+                    self.issuer.account,
+                    self.issuer.user.as_deref()
+                )
             )?;
             *renewal = self.issuer.enrol(&pods, &token).await?.1;
         }
@@ -201,14 +207,22 @@ impl Access {
     /// `host` is a pod's name, or its address as the store's member list has it.
     async fn forward(&self, host: &str, port: u16) -> Result<Box<dyn Transport>> {
         self.renew().await?;
-        let installation = self.installation();
-        let Ok(address) = host.parse() else {
-            return Ok(installation.forward(host, port).await?);
+        let pod = match host.parse() {
+            Ok(address) => {
+                let mut pods = self.installation().server_pods().await?.into_iter();
+                let pod = pods.find(|pod| pod.addresses.contains(&address));
+                pod.with_context(|| format!("no pod of the server runs at {host}"))?
+                    .name
+            }
+            Err(_) => host.to_owned(),
         };
-        let pods = installation.server_pods().await?;
-        let pod = pods.iter().find(|pod| pod.addresses.contains(&address));
-        let pod = pod.with_context(|| format!("no pod of the server runs at {host}"))?;
-        Ok(installation.forward(&pod.name, port).await?)
+        self.issuer
+            .reach(&pod, port)
+            .await
+            .map_err(|failure| match failure {
+                Failure::Final(error) => error,
+                Failure::OfReplica(reason) => Error::msg(reason),
+            })
     }
 }
 
@@ -241,13 +255,20 @@ fn io_error(error: Error) -> io::Error {
 }
 
 impl Issuer {
-    fn new(installation: Installation, user: Option<String>, port: u16, ca: &str) -> Result<Self> {
+    fn new(
+        installation: Installation,
+        account: &'static str,
+        user: Option<String>,
+        port: u16,
+        ca: &str,
+    ) -> Result<Self> {
         let key = new_key()?;
         let (ca_holder, ca_path) = private_file::create(ca)?;
         let (cert_holder, cert_path) = private_file::create("")?;
         let (key_holder, key_path) = private_file::create(&key)?;
         Ok(Self {
             installation,
+            account,
             user,
             port,
             key,
@@ -272,12 +293,20 @@ impl Issuer {
         Ok((pod, SystemTime::now() + half))
     }
 
-    async fn ask(&self, pod: String, token: &str) -> Result<EnrolResponse, Failure> {
-        let stream = self.installation.forward(&pod, self.port).await;
-        let stream = stream.map_err(|error| match error.is_refusal() {
+    /// An operator needs no access pod, and so reaches the server while the pods' network is broken.
+    async fn reach(&self, pod: &str, port: u16) -> Result<Box<dyn Transport>, Failure> {
+        if self.account != OPERATOR {
+            return self.installation.hop(pod, port).await;
+        }
+        let stream = self.installation.forward(pod, port).await;
+        stream.map_err(|error| match error.is_refusal() {
             true => Failure::Final(error.into()),
             false => Failure::OfReplica(error.to_string()),
-        })?;
+        })
+    }
+
+    async fn ask(&self, pod: String, token: &str) -> Result<EnrolResponse, Failure> {
+        let stream = self.reach(&pod, self.port).await?;
         let asking = Enrolling {
             url: format!("port {}", self.port),
             authority: KnownAuthority::Pem((&self.files.ca).into()),
@@ -300,7 +329,7 @@ impl Issuer {
     }
 }
 
-/// Why a replica has issued no certificate.
+/// Why a replica cannot be reached, or has issued no certificate.
 enum Failure {
     /// Another replica may, or this one later.
     OfReplica(String),

@@ -37,6 +37,7 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../../deploy/kubernetes/chart/templates/wireguard.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/runtime.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/ui.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/access.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/metrics.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/alerts.yaml"),
 ];

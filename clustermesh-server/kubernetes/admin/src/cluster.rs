@@ -31,6 +31,8 @@ pub const NODE_MARK: &str = "clustermesh.io/kubernetes";
 pub const CONFIG: &str = "clustermesh-config";
 /// The server's StatefulSet.
 pub const SERVER: &str = "clustermesh-server";
+/// The StatefulSet through which readers and responders reach the server.
+pub const ACCESS: &str = "clustermesh-access";
 /// The agents' ServiceAccount.
 pub const NODE: &str = "clustermesh-node";
 /// ServiceAccount of the page's pod.

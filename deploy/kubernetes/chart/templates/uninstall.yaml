@@ -44,7 +44,7 @@ spec:
                 matchExpressions:
                   - key: app.kubernetes.io/name
                     operator: In
-                    values: [clustermesh-node, clustermesh-forwarder, clustermesh-proxy, clustermesh-resolver, clustermesh-runtime, clustermesh-wireguard]
+                    values: [clustermesh-access, clustermesh-node, clustermesh-forwarder, clustermesh-proxy, clustermesh-resolver, clustermesh-runtime, clustermesh-wireguard]
       tolerations: {{ .Values.node.tolerations | toJson }}
       securityContext:
         seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}

@@ -34,13 +34,13 @@ spec:
         apiVersions: [v1]
         operations: [CREATE]
         resources: [serviceaccounts/token]
-        resourceNames: [clustermesh-operator, clustermesh-responder]
+        resourceNames: [clustermesh-operator, clustermesh-responder, clustermesh-reader]
   validations:
     - expression: >-
         has(object.spec.audiences) && object.spec.audiences.filter(audience, audience.startsWith('clustermesh.io/enrolment/user/'))
         == ['clustermesh.io/enrolment/user/' + request.userInfo.username]
       reason: Forbidden
-      message: a token that can change the mesh must name its user; use a clustermesh CLI as new as the chart
+      message: a token for the mesh must name its user; use a clustermesh CLI as new as the chart
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -74,7 +74,7 @@ rules:
     verbs: [get]
   - apiGroups: [""]
     resources: [pods/portforward]
-    resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
+    resourceNames: [clustermesh-access-0, clustermesh-access-1]
     verbs: [create, get]
   - apiGroups: [apps]
     resources: [daemonsets]
@@ -101,7 +101,7 @@ rules:
     verbs: [get]
   - apiGroups: [""]
     resources: [pods/portforward]
-    resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
+    resourceNames: [clustermesh-access-0, clustermesh-access-1]
     verbs: [create, get]
   - apiGroups: [apps]
     resources: [daemonsets]

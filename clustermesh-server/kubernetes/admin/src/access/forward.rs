@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use super::Installation;
 use super::kubeconfig::ApiError;
-use crate::cluster::READER;
+use crate::cluster::{OPERATOR, READER, SERVER};
 
 struct Forward {
     stream: DuplexStream,
@@ -41,9 +41,14 @@ impl Installation {
         };
         let permission = format!("get and create pods/portforward {}/{pod}", self.namespace());
         let purpose = format!("reach {pod} through the kubelet of its node");
+        let role = if pod.starts_with(SERVER) {
+            OPERATOR
+        } else {
+            READER
+        };
         let opened = self
             .context()
-            .call_to(&purpose, &permission, Some(READER), opened);
+            .call_to(&purpose, &permission, Some(role), opened);
         Ok(Box::new(opened.await.map_err(ApiError::through_kubelet)?))
     }
 }

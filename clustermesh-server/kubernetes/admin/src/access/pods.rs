@@ -107,6 +107,11 @@ fn last_error(container: &ContainerStatus) -> Option<String> {
     (ended.exit_code != 0).then(|| line.to_owned())
 }
 
+/// The names that the server's pods can have.
+pub(super) fn server_names() -> impl Iterator<Item = String> {
+    (0..REPLICAS_MAX).map(|number| format!("{SERVER}-{number}"))
+}
+
 pub(super) fn describe(pods: &[ServerPod]) -> String {
     if pods.is_empty() {
         return format!("the StatefulSet {SERVER} has no pod");
@@ -136,9 +141,7 @@ impl Installation {
     /// Asks for each pod by name, because RBAC can limit that to these pods.
     pub(super) async fn server_pods(&self) -> Result<Vec<ServerPod>, ApiError> {
         let pods = self.api::<Pod>();
-        let names: Vec<String> = (0..REPLICAS_MAX)
-            .map(|number| format!("{SERVER}-{number}"))
-            .collect();
+        let names: Vec<String> = server_names().collect();
         let mut asking = Vec::new();
         for name in &names {
             asking.push(self.call("get pods", name, Some(READER), pods.get_opt(name)));

@@ -177,7 +177,10 @@ async fn a_missing_permission_or_a_missing_port_ends_a_wait_and_a_starting_serve
         (
             refused("clustermesh-operator/token", 403),
             true,
-            &["clustermesh-server-0: ", "the kubelet of its node"],
+            &[
+                "clustermesh-server-0: through clustermesh-access-0",
+                "through clustermesh-access-1",
+            ],
         ),
     ] {
         let error = assert_says(Access::open(installed(vec![change]).await).await, said);
@@ -381,5 +384,42 @@ async fn a_server_that_holds_up_a_drain_comes_with_its_reason() {
             reasons.len() == 1 && reasons[0].contains(expected),
             "{reasons:?}"
         );
+    }
+}
+
+#[tokio::test]
+async fn an_access_pod_leads_only_to_the_servers_two_ports() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    let bind = async || {
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        (socket.local_addr().unwrap().port(), socket)
+    };
+    let ((open, server), (closed, _other), (port, socket)) =
+        (bind().await, bind().await, bind().await);
+    let here = json!({"metadata": {}, "status": {"podIPs": [{"ip": "127.0.0.1"}]}});
+    let installation = installed(vec![
+        refused("/pods/clustermesh-server-1", 404),
+        ("/pods/", 200, here),
+    ]);
+    tokio::spawn(hop::serve(socket, installation.await.api(), vec![open]));
+    let ask = async |pod: &str, wanted| {
+        let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+        hop::ask(stream, pod, wanted).await
+    };
+
+    let mut stream = ask("clustermesh-server-0", open).await.unwrap();
+    stream.write_u8(7).await.unwrap();
+    assert_eq!(server.accept().await.unwrap().0.read_u8().await.unwrap(), 7);
+
+    for (pod, wanted, said) in [
+        ("clustermesh-server-0", closed, "leads only to"),
+        ("clustermesh-node-abcde", open, "leads only to"),
+        ("clustermesh-server-0/../web", open, "leads only to"),
+        ("127.0.0.1", open, "leads only to"),
+        ("clustermesh-server-1", open, "cannot read pod"),
+    ] {
+        assert_says(ask(pod, wanted).await, &[said]);
     }
 }

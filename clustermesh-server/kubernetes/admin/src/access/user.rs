@@ -7,7 +7,7 @@ use kube::api::PostParams;
 use super::Installation;
 use crate::cluster::AUDIENCE;
 
-/// The audience that names the user, as `kubectl auth whoami` does. Without one, the policy allows only a reader's token.
+/// The audience that names the user, as `kubectl auth whoami` does. Without one, the policy allows no token.
 pub(super) async fn audience(installation: &Installation) -> Option<String> {
     let reviews = Api::<SelfSubjectReview>::all(installation.client().clone());
     let (params, review) = (PostParams::default(), SelfSubjectReview::default());

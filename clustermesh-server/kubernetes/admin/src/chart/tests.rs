@@ -236,8 +236,12 @@ fn each_pod_with_rights_on_its_node_may_use_the_given_scc() {
                 assert_eq!(pod["automountServiceAccountToken"], false);
                 assert!(!pod.to_string().contains("serviceAccountToken"));
             }
-            assert!(
+            // Readers may port-forward to these pods, so they have no rights on their node.
+            let is_for_readers = account == "clustermesh-access";
+            assert!(!is_for_readers || pod["hostNetwork"].is_null());
+            assert_eq!(
                 subjects.iter().any(|subject| subject["name"] == account),
+                !is_for_readers,
                 "{account}"
             );
         }
@@ -270,7 +274,8 @@ fn only_the_server_reads_the_spiffe_ca_and_only_if_it_is_enabled() {
             readers.push(object["metadata"]["name"].clone());
         }
         let pod = &object["spec"]["template"]["spec"];
-        let is_server = object["kind"] == "StatefulSet";
+        let is_server =
+            object["kind"] == "StatefulSet" && object["metadata"]["name"] == "clustermesh-server";
         assert_eq!(
             has(&pod["initContainers"][0]["args"], "--spiffe"),
             is_server
@@ -313,7 +318,7 @@ node: {standbyResolver: true}";
         if document.contains("hostPath") && first["securityContext"]["privileged"] != true {
             assert_eq!(spec["securityContext"]["seLinuxOptions"]["type"], "spc_t");
         }
-        if kind == "StatefulSet" {
+        if object["metadata"]["name"] == "clustermesh-server" {
             assert_eq!(spec["nodeSelector"]["pool"], "system");
             assert_eq!(first["resources"]["limits"]["memory"], "1Gi");
             assert_eq!(first["resources"]["requests"]["memory"], "128Mi");

@@ -20,14 +20,15 @@ use super::helm::Helm;
 use super::rollout::{NAME_LABEL, first_trouble, pending};
 use super::{RELEASE, check_may, find};
 use crate::access::{ApiError, Context, Installation, Target, USUAL_NAMESPACE, wait_until_ready};
-use crate::cluster::{self, NODE, PAGE_NODES, unless_absent};
+use crate::cluster::{self, ACCESS, NODE, PAGE_NODES, unless_absent};
 use crate::coredns::restore_coredns;
 use crate::node_condition::{self, CONDITION, Network};
 
 const COREDNS_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP: &str = "clustermesh-cleanup";
-/// Pods that use the programs and maps of a node.
-const USERS: [&str; 6] = [
+/// Pods that use the programs and maps of a node. The access pods cannot end without its CNI plugin.
+const USERS: [&str; 7] = [
+    ACCESS,
     NODE,
     "clustermesh-forwarder",
     "clustermesh-proxy",

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::access::{ApiError, Installation, NotReady};
-use crate::cluster::{NODE, SERVER};
+use crate::cluster::{ACCESS, NODE, SERVER};
 
 /// The label that has a workload's name, on itself and on its pods.
 pub(super) const NAME_LABEL: &str = "app.kubernetes.io/name";
@@ -159,7 +159,9 @@ async fn unfinished(cluster: &Installation) -> Result<Vec<String>, ApiError> {
     let (mut left, mut cause, mut of_cloud) = (Vec::new(), None, None);
     for workload in workloads.iter().flatten() {
         let name = workload["metadata"]["name"].as_str().unwrap_or_default();
-        let Some(progress) = progress(workload).filter(|_| name.starts_with("clustermesh-")) else {
+        // The mesh works without the access pods, and a cluster may have no node that takes ordinary pods yet.
+        let is_needed = name.starts_with("clustermesh-") && name != ACCESS;
+        let Some(progress) = progress(workload).filter(|_| is_needed) else {
             continue;
         };
         left.push(format!("{name} {progress}"));
