@@ -194,7 +194,8 @@ impl PeerPath {
         };
         let step = if self.encrypts == Some(true) {
             format!(
-                "open UDP 51871 and 51872 (`encryption.port`); if {} does not encrypt, {plain}",
+                "open UDP 51871 and 51872 (`encryption.port`). If {} does not encrypt, turn its encryption on, or exempt it in \
+                 `[encryption.clusters]` and {plain}",
                 self.peer
             )
         } else {

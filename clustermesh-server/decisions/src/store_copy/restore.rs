@@ -72,7 +72,7 @@ pub fn warning(reader: &dyn Reader, now_unix_ms: i64) -> Option<Condition> {
     } else {
         format!(" whose last change was at {time}")
     };
-    let cause = format!("restored from a backup{age}; later revocations must be repeated");
+    let cause = format!("restored from a backup{age}, which lacks later revocations");
     restored.is_backup.then(|| RESTORED.raise("store", cause))
 }
 

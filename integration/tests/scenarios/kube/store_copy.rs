@@ -619,7 +619,7 @@ async fn a_backup_of_objects_starts_in_a_new_cluster_but_not_beside_its_original
     assert!(
         new.cli(&["status"])
             .await?
-            .contains("later revocations must be repeated")
+            .contains("lacks later revocations")
     );
 
     // An operator undoes the change with a snapshot.
