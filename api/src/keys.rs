@@ -41,6 +41,8 @@ pub const ALLOC_PREFIX: &str = "clustermesh.io/alloc/";
 pub const COMMAND_KEY: &str = "clustermesh.io/alloc/history/command";
 /// It exists once a Workload has had [`LOCAL_LABEL`](crate::records::LOCAL_LABEL). Until then, peers get records unread.
 pub const HAS_LOCAL_WORKLOADS_KEY: &str = "clustermesh.io/alloc/has-local-workloads";
+/// The names of the peers in this cluster's group, separated by spaces. Pairs count, and members of linked groups do not.
+pub const GROUP_KEY: &str = "clustermesh.io/alloc/group";
 /// Prefix of stored Workloads.
 pub const WORKLOADS_PREFIX: &str = ManifestKind::Workload.prefix();
 /// Prefix of stored Services.

@@ -128,6 +128,12 @@ pub enum SettingsError {
 }
 
 impl ClusterSettings {
+    /// The peers whose Services merge with ours unasked: all but those of linked groups.
+    pub fn group(&self) -> impl Iterator<Item = &str> {
+        let peers = self.peer_ranges.keys().map(String::as_str);
+        peers.filter(|peer| self.tie(peer) != Some(Tie::Linked))
+    }
+
     /// `None` for a peer that only `[[peers]]` connects.
     #[must_use]
     pub fn tie(&self, peer: &str) -> Option<Tie> {

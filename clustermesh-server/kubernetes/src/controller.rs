@@ -330,6 +330,10 @@ async fn lead(
         watch_kind(&mut tasks, client, &changes, kind.resource(), true, see);
     }
     tasks.spawn(
+        "group",
+        crate::group::follow(store.clone(), changes.clone()),
+    );
+    tasks.spawn(
         "service-events",
         crate::service_events::follow(store, changes.clone()),
     );

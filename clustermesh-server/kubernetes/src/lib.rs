@@ -14,6 +14,7 @@ pub mod events;
 mod faults;
 mod fronts;
 pub mod gateway;
+mod group;
 mod installation;
 pub mod lease;
 pub mod multicluster;

@@ -220,7 +220,7 @@ pub(super) async fn start(
         enrolment: at_entry.flatten(),
         door: Some(roster::start(of_roster, routes, tasks)),
     };
-    tasks.spawn("own-overlaps", tell_overlaps(store.clone(), parts));
+    tasks.spawn("own-peers", follow_peers(store.clone(), parts));
     Ok((enrolment_address, strangers))
 }
 
@@ -322,12 +322,12 @@ async fn write_own(store: &Store, parts: &ClusterParts) -> Result<(), tonic::Sta
     own_records::write(&parts.planner, &settings, parts.spiffe.as_deref()).await
 }
 
-/// Writes the own records again when the peers change, because they name those with `allow_overlap`. Never returns.
-async fn tell_overlaps(store: Store, parts: ClusterParts) {
+/// Writes the own records again when the peers change, because they name the group and the peers with `allow_overlap`. Never returns.
+async fn follow_peers(store: Store, parts: ClusterParts) {
     let mut current = parts.current.clone();
     while current.changed().await.is_ok() {
         while let Err(status) = write_own(&store, &parts).await {
-            retried::failed("cannot tell peers of allow_overlap", status.message());
+            retried::failed("cannot record a change of the peers", status.message());
             tokio::time::sleep(OWN_RECORDS_RETRY_PAUSE).await;
         }
     }

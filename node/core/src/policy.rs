@@ -463,8 +463,19 @@ impl PolicyRecords {
         let mut missing = self.describe(attempt);
         if is_denied {
             missing += ", which a rule denies";
+        } else if let Some(peer) = self.unnamed_cluster(attempt.other) {
+            missing += &format!(
+                "; the other side is in cluster {peer}, which selectors mean only with the label {CLUSTER_LABEL}, or with the \
+                 annotation clustermesh.io/policy-scope=group on the policy's Namespace"
+            );
         }
         Denial { policies, missing }
+    }
+
+    /// The cluster of an identity, if selectors that name no cluster do not mean it.
+    fn unnamed_cluster(&self, identity: u32) -> Option<&str> {
+        let cluster = self.subjects.get(&identity)?.cluster()?;
+        (cluster != self.local_cluster.as_deref()?).then_some(cluster)
     }
 }
 

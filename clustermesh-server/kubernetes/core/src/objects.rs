@@ -4,6 +4,7 @@ pub mod connectors;
 mod custom;
 mod exports;
 mod fabric;
+mod group;
 mod installation;
 mod kinds;
 mod lacks;
@@ -115,6 +116,7 @@ pub struct Objects {
     installation: Option<installation::Installation>,
     exports: exports::Exports,
     fabric: fabric::Fabric,
+    group: group::Group,
     /// Our objects in the store; `None`: not known.
     stored: Option<BTreeMap<Key, Bytes>>,
     /// Workloads that the running sweep has not found in the store yet.
@@ -259,6 +261,7 @@ impl Objects {
                 continue;
             }
             if self.lacks_namespace(&key)
+                || self.group.delays(&key)
                 || self.lacks_kind(&key, stored.get(&key))
                 || self.fabric.lacks(&key, stored.get(&key))
                 || self.lacks_pools(&key, stored.get(&key))
@@ -402,7 +405,7 @@ impl Objects {
             if let Some(labels) = self.namespaces.get(&key.namespace) {
                 translate::label_hosts(&mut manifest, labels);
             }
-            manifest.to_json()
+            self.group.apply(key, manifest).to_json()
         }))
     }
 

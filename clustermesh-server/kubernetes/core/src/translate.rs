@@ -6,6 +6,7 @@ mod custom;
 pub mod details;
 mod egress;
 pub mod endpoints;
+pub mod group_scope;
 pub mod load_balancer;
 pub mod local_namespace;
 pub mod multicluster;

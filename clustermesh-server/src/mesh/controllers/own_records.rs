@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_api::keys::GROUP_KEY;
 use clustermesh_api::keys::{Kind, RecordKey, Tree};
 use clustermesh_api::limits::HEARTBEAT_INTERVAL_SECONDS;
 use clustermesh_api::records::{
@@ -77,6 +78,8 @@ pub async fn write(
         exported_hosts::review(draft, &settings);
         evacuation::announce(draft, &settings, &mut config);
         draft.put(key.to_bytes(), config.encode());
+        let group = Vec::from_iter(settings.group()).join(" ");
+        draft.put(GROUP_KEY, group);
     })
     .await?;
     heartbeat(planner).await

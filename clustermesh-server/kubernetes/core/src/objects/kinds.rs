@@ -101,6 +101,7 @@ impl Watched for Namespace {
             true => objects.local_namespaces.insert(name.clone()),
             false => objects.local_namespaces.remove(&name),
         };
+        objects.set_scope(&name, translate::group_scope::Scope::of(&self.metadata));
         let grant = EgressGrant::of(&self.metadata);
         if objects.egress_grants.get(&name) != Some(&grant) {
             objects.egress_grants.insert(name.clone(), grant);
@@ -122,6 +123,7 @@ impl Watched for Namespace {
     }
 
     fn remove(name: &Name, objects: &mut Objects) {
+        objects.set_scope(&name.1, None);
         objects.egress_grants.remove(&name.1);
         objects.visibilities.remove(&name.1);
         objects.local_namespaces.remove(&name.1);

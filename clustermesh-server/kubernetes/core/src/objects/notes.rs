@@ -94,7 +94,7 @@ impl Objects {
             }
             _ => self.shadowed(key),
         };
-        match ignored {
+        match ignored.or_else(|| self.group.note(key).filter(|_| is_in_mesh)) {
             None => drop(self.ignoring.remove(key)),
             Some(ignored) => drop(self.ignoring.insert(key.clone(), ignored)),
         }
