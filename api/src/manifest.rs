@@ -91,7 +91,7 @@ pub use egress::{
 };
 pub use egress_pool::{EgressIpPoolManifest, EgressIpPoolSpec};
 pub use evacuation::{EvacuationManifest, EvacuationSpec, EvacuationStatus, StoredEvacuation};
-pub use failover::{DRAIN_SECONDS_MAX, FAILOVER_ANNOTATION, Failover, OutlierDetection};
+pub use failover::{BY_KUBE_PROXY_ANNOTATION, DRAIN_SECONDS_MAX, FAILOVER_ANNOTATION, Failover, OutlierDetection};
 pub use import_policy::{
     ALL_SERVICES, KIND_SERVICE_IMPORT_POLICY, ServiceImportPolicyManifest, ServiceImportPolicySpec,
 };

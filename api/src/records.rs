@@ -5,6 +5,7 @@
 mod cluster_config;
 mod endpoint_slice;
 pub(crate) mod error;
+mod evacuation;
 pub(crate) mod identity;
 mod ip;
 pub(crate) mod json;
@@ -23,6 +24,7 @@ pub use endpoint_slice::{
     HOST_BY_NODES, HOST_DIRECT, HOST_LABEL, NOT_READY_ANNOTATION, SERVICE_NAME_LABEL,
 };
 pub use error::{DecodeError, IdentityError};
+pub use evacuation::{EvacuationOrder, Extent};
 pub use identity::{
     CLUSTER_LABEL, Identity, LOCAL_LABEL, Label, NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX,
     SERVICE_ACCOUNT_LABEL, SOURCE_K8S,

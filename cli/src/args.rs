@@ -122,6 +122,8 @@ Take it back where it was given. A service without a ready backend in any other
 cluster keeps those that it has; `clustermesh status` names it.
 
 Examples:
+  clustermesh evacuate b --dry-run
+  clustermesh evacuate b --namespace shop --percent 10
   clustermesh evacuate b
   clustermesh evacuate b --drain 60s && ssh b-node1 reboot
   clustermesh evacuate b --drain 60s --reset

@@ -13,6 +13,7 @@ use clustermesh_api::{
 };
 use clustermesh_client::Client;
 use clustermesh_conditions::catalogue::mesh::DRAIN_IGNORED;
+use clustermesh_conditions::mesh::evacuation_effect;
 use clustermesh_rpc::v1::{
     EvacuationStatus, MeshStatusResponse, NodeStatus, ObjectRef, node_status,
     object_outcome::Action,
@@ -22,6 +23,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     connect::connect,
+    dependents::{Dependents, listed},
+    evacuated::extent,
     global::{GlobalArgs, Output, parse_duration},
     output::{self, printable},
 };
@@ -29,16 +32,22 @@ use crate::{
 /// Pause between two looks at what the nodes have applied.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Services that keep their backends are named one by one up to this number.
-const MAX_KEPT_SHOWN: usize = 5;
-
 #[derive(Debug, Args)]
 pub struct EvacuateArgs {
     /// Name of the cluster
     pub cluster: String,
     /// Let the cluster have new connections again
-    #[arg(long, conflicts_with = "drain")]
+    #[arg(long, conflicts_with_all = ["drain", "percent", "namespace", "dry_run"])]
     pub undo: bool,
+    /// Move only this share of its new connections. A later order replaces this one
+    #[arg(long, value_name = "1-100", value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub percent: Option<u8>,
+    /// Move only the Services of these namespaces
+    #[arg(short, long, value_name = "NAME", value_delimiter = ',')]
+    pub namespace: Vec<String>,
+    /// List what would move and what would stay, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// Return this long after the last node has followed, so that established connections have time to end
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub drain: Option<Duration>,
@@ -53,6 +62,9 @@ pub struct EvacuateArgs {
 pub async fn run(global: &GlobalArgs, args: &EvacuateArgs) -> Result<()> {
     check_cluster_name(&args.cluster)?;
     let client = connect(global).await?;
+    if args.dry_run {
+        return preview(global, &client, args).await;
+    }
     let (revision, is_done) = if args.undo {
         let order = ObjectRef {
             kind: KIND_EVACUATION.to_owned(),
@@ -64,16 +76,13 @@ pub async fn run(global: &GlobalArgs, args: &EvacuateArgs) -> Result<()> {
         let is_done = objects.any(|object| object.action() == Action::Deleted);
         (answer.revision, is_done)
     } else {
-        let drain = args.drain.filter(|_| args.reset);
-        let seconds = drain.map(|drain| u32::try_from(drain.as_secs()).unwrap_or(u32::MAX));
-        let order = order(&args.cluster, seconds).to_json();
+        let order = order(args).to_json();
         (client.apply(vec![order], false).await?.revision, true)
     };
     let status = followed(&client, revision, args.timeout).await?;
-    let found = status
-        .evacuations
-        .iter()
-        .find(|found| found.cluster == args.cluster);
+    let all = status.evacuations.iter();
+    let all = Vec::from_iter(all.filter(|found| found.cluster == args.cluster));
+    let found = all.iter().copied().max_by_key(|found| found.ordered_here);
     if !is_done && !is_known(&status, &args.cluster) {
         bail!(
             "there is no cluster {}; `clustermesh status` lists this one and its peers",
@@ -98,9 +107,18 @@ pub async fn run(global: &GlobalArgs, args: &EvacuateArgs) -> Result<()> {
     let conditions = status.conditions.iter().flat_map(|list| &list.entries);
     let warnings =
         conditions.filter(|entry| DRAIN_IGNORED.matches(entry) && entry.object == object);
-    let warnings = Vec::from_iter(
+    let mut warnings = Vec::from_iter(
         warnings.map(|entry| printable(&format!("{object}: {}; {}", entry.cause, entry.remedy))),
     );
+    if !args.undo && args.cluster == status.cluster {
+        // The order is in force, so a failure to ask is no failure of the command.
+        warnings.extend(match dependents(&client, &status, args).await {
+            Ok(found) => outside_users(&found),
+            Err(error) => Some(format!(
+                "cannot find the Services whose outside users stay: {error:#}"
+            )),
+        });
+    }
     for warning in &warnings {
         output::note(warning);
     }
@@ -120,12 +138,72 @@ pub async fn run(global: &GlobalArgs, args: &EvacuateArgs) -> Result<()> {
         })),
         Output::Table => {
             let text = match found {
-                Some(found) => line(found),
+                Some(_) => Vec::from_iter(all.into_iter().map(line)).join("\n"),
                 None => format!("cluster {} gets new connections", args.cluster),
             };
             output::print(&format!("{text}\n"))
         }
     }
+}
+
+async fn dependents(
+    client: &Client,
+    status: &MeshStatusResponse,
+    args: &EvacuateArgs,
+) -> Result<Dependents> {
+    let mut found = Dependents::of(client, status, &args.cluster, false).await?;
+    let extent = spec(args).extent();
+    found.retain(|namespace| extent.percent_in(namespace) > 0);
+    Ok(found)
+}
+
+fn outside_users(found: &Dependents) -> Option<String> {
+    (!found.outside_users_stay.is_empty()).then(|| format!(
+        "outside users of {} stay with this cluster's pods. To move them, give their load balancer the health check of \
+         `failover.publishHealth`: docs/guides/services.md",
+        listed(&found.outside_users_stay)
+    ))
+}
+
+/// `--dry-run`. The server checks the order as usual.
+async fn preview(global: &GlobalArgs, client: &Client, args: &EvacuateArgs) -> Result<()> {
+    client.apply(vec![order(args).to_json()], true).await?;
+    let status = client.mesh_status().await?;
+    let found = dependents(client, &status, args).await?;
+    if global.output == Output::Json {
+        return output::json(&json!({"cluster": args.cluster, "dryRun": true, "services": found}));
+    }
+    let mut text = String::new();
+    let moves = format!("{} % would move", spec(args).extent().percent);
+    for (names, fate) in [
+        (&found.served_elsewhere, moves.as_str()),
+        (
+            &found.served_only_there,
+            "would stay: no other cluster has a ready backend",
+        ),
+    ] {
+        text.extend(
+            names
+                .iter()
+                .map(|name| format!("{}: {fate}\n", printable(name))),
+        );
+    }
+    if text.is_empty() {
+        text = format!(
+            "cluster {} has no ready backend of such a global Service\n",
+            args.cluster
+        );
+    }
+    if args.cluster != status.cluster {
+        output::note(&format!(
+            "only cluster {} can tell which of its outside users would stay",
+            args.cluster
+        ));
+    }
+    outside_users(&found)
+        .iter()
+        .for_each(|note| output::note(note));
+    output::print(&format!("{text}nothing was changed (dry run)\n"))
 }
 
 /// Waits until every connected node of this cluster has applied the revision. Peers are not asked: the evacuated
@@ -175,16 +253,25 @@ pub fn has_applied(status: &MeshStatusResponse, node: &NodeStatus, revision: i64
     })
 }
 
-fn order(cluster: &str, drain_seconds: Option<u32>) -> Manifest {
+fn spec(args: &EvacuateArgs) -> EvacuationSpec {
+    let drain = args.drain.filter(|_| args.reset);
+    EvacuationSpec {
+        drain_seconds: drain.map(|drain| u32::try_from(drain.as_secs()).unwrap_or(u32::MAX)),
+        percent: args.percent,
+        namespaces: args.namespace.iter().cloned().collect(),
+    }
+}
+
+fn order(args: &EvacuateArgs) -> Manifest {
     Manifest::Evacuation(EvacuationManifest {
         api_version: API_VERSION.to_owned(),
         kind: KIND_EVACUATION.to_owned(),
         metadata: Metadata {
-            name: cluster.to_owned(),
+            name: args.cluster.clone(),
             namespace: DEFAULT_NAMESPACE.to_owned(),
             ..Metadata::default()
         },
-        spec: EvacuationSpec { drain_seconds },
+        spec: spec(args),
     })
 }
 
@@ -200,28 +287,11 @@ pub fn to_text(status: &MeshStatusResponse) -> String {
 }
 
 fn line(found: &EvacuationStatus) -> String {
-    let mut text = format!(
-        "EVACUATED: cluster {} gets no new connections (ordered {})",
-        printable(&found.cluster),
+    let (cluster, effect) = (&found.cluster, evacuation_effect(found));
+    printable(&format!(
+        "EVACUATED: cluster {cluster} {effect} (ordered {})",
         origin(found)
-    );
-    if found.kept_services_total > 0 {
-        let mut names: Vec<String> = found
-            .kept_services
-            .iter()
-            .take(MAX_KEPT_SHOWN)
-            .map(|name| printable(name))
-            .collect();
-        if found.kept_services_total > names.len() as u64 {
-            names.push("…".to_owned());
-        }
-        text += &format!(
-            ", except for {} services without a ready backend elsewhere: {}",
-            found.kept_services_total,
-            names.join(", ")
-        );
-    }
-    text
+    ))
 }
 
 /// Says in which cluster the order was given.
@@ -239,29 +309,14 @@ fn origin(found: &EvacuationStatus) -> String {
 pub fn to_json(found: &EvacuationStatus) -> Value {
     json!({
         "cluster": found.cluster,
+        "percent": extent(found).percent,
+        "namespaces": found.namespaces,
         "orderedHere": found.ordered_here,
         "orderedBy": found.ordered_by,
         "sinceUnixMs": found.since_unix_ms,
         "keptServices": found.kept_services,
         "keptServicesTotal": found.kept_services_total,
     })
-}
-
-/// Says how an evacuation affects a cluster's service: `evacuated`, `kept`, or `None` without an evacuation.
-pub fn of_service(
-    evacuations: &[EvacuationStatus],
-    cluster: &str,
-    namespace: &str,
-    name: &str,
-    is_global: bool,
-) -> Option<&'static str> {
-    let found = evacuations.iter().find(|found| found.cluster == cluster)?;
-    let name = format!("{namespace}/{name}");
-    if !is_global || found.kept_services.contains(&name) {
-        Some("kept")
-    } else {
-        Some("evacuated")
-    }
 }
 
 #[cfg(test)]
@@ -281,22 +336,9 @@ mod tests {
         };
         let text = line(&found);
         assert!(
-            text.contains("2 services") && text.contains("shop/orders, …"),
+            text.contains("2 services") && text.contains("shop/orders"),
             "{text}"
         );
-        let of = |cluster, name, is_global| {
-            of_service(
-                std::slice::from_ref(&found),
-                cluster,
-                "shop",
-                name,
-                is_global,
-            )
-        };
-        assert_eq!(of("b", "orders", true), Some("kept"));
-        assert_eq!(of("b", "cart", true), Some("evacuated"));
-        assert_eq!(of("b", "cart", false), Some("kept"));
-        assert_eq!(of("a", "cart", true), None);
     }
 
     #[test]
@@ -317,7 +359,14 @@ mod tests {
 
     #[test]
     fn the_order_is_a_manifest_that_the_server_takes() {
-        let order = order("b", Some(60));
-        assert_eq!(Manifest::from_json(&order.to_json()).unwrap(), order);
+        let read = |line: &str| {
+            let args = crate::global::parse::<EvacuateArgs>(&Vec::from_iter(line.split(' ')));
+            let order = order(&args.unwrap().1);
+            Manifest::from_json(&order.to_json()).map(|read| assert_eq!(read, order))
+        };
+        read("b --drain 60s --reset -n shop,mail").unwrap();
+        read("b --percent 10 --drain 60s").unwrap();
+        assert!(read("b --percent 10 --drain 60s --reset").is_err());
+        assert!(read("b -n Shop").is_err());
     }
 }

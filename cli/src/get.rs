@@ -19,7 +19,7 @@ use clustermesh_client::Client;
 
 use crate::{
     connect::connect,
-    evacuate,
+    evacuated,
     global::{GlobalArgs, Output},
     kind_names, output,
     selector::Selected,
@@ -129,7 +129,7 @@ pub async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<()> {
     for row in &mut rows {
         if let Row::Service(row) = row {
             let (namespace, name) = (&row.namespace, &row.name);
-            row.evacuation = evacuate::of_service(
+            row.evacuation = evacuated::of_service(
                 &status.evacuations,
                 &row.cluster,
                 namespace,

@@ -1,5 +1,6 @@
 //! `install` and `uninstall`: the Helm chart, with values that fit the cluster.
 
+use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, stdin};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -7,11 +8,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use clustermesh_api::roster::{MeshToken, Roster};
-use clustermesh_kubernetes_admin::access::Target;
+use clustermesh_kubernetes_admin::access::{Installation, Target};
 use clustermesh_kubernetes_admin::install::{self, Applied, Removal, Request};
 use clustermesh_process::shutdown_signal;
+use clustermesh_rpc::v1::machine::State;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
+use crate::connect::client_of;
+use crate::dependents::{ASK_WITHIN, listed, tell_lost};
 use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::mesh::join::{Joined, PATIENCE, join};
 use crate::{cloud, mesh, output};
@@ -76,6 +81,9 @@ pub struct UninstallArgs {
     /// Remove only the chart. Nodes keep their eBPF programs, devices and CNI configuration
     #[arg(long)]
     pub keep_nodes: bool,
+    /// Say what the removal does to pods, peers and VMs, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// Do not ask. Without a terminal the command never asks
     #[arg(short, long)]
     pub yes: bool,
@@ -247,12 +255,30 @@ fn membership_note(roster: &Roster, name: &str) -> Option<String> {
 }
 
 pub async fn uninstall(global: &GlobalArgs, args: &UninstallArgs) -> Result<()> {
-    let mut notes = Vec::new();
+    let (mut notes, mut lost, mut vms) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     let action = match Removal::find(&target(global, args.namespace.as_ref())).await? {
         None => "not installed",
         Some(removal) => {
             let name = removal.cluster().setting("name").unwrap_or_default();
-            let membership = membership_note(&mesh::known_to(removal.cluster()).await, name);
+            let cluster = removal.cluster();
+            let (roster, services, attached) = tokio::join!(
+                mesh::known_to(cluster),
+                tell_lost(client_of(cluster), name, args.dry_run),
+                timeout(ASK_WITHIN, attached_vms(cluster))
+            );
+            (lost, vms) = (services?, attached.ok().flatten().unwrap_or_default());
+            if !vms.is_empty() {
+                output::note(&format!(
+                    "warning: these VMs lose the mesh: {}",
+                    listed(&vms)
+                ));
+            }
+            let membership = membership_note(&roster, name);
+            if args.dry_run {
+                let effect = removal.effect(!args.keep_nodes).to_owned();
+                let notes = Vec::from_iter([effect].into_iter().chain(membership));
+                return report_removal(global, "still installed (dry run)", &notes, &lost, &vms);
+            }
             if !args.yes && stdin().is_terminal() {
                 membership.iter().for_each(|note| output::note(note));
                 output::note(&format!(
@@ -273,8 +299,34 @@ pub async fn uninstall(global: &GlobalArgs, args: &UninstallArgs) -> Result<()> 
             "uninstalled"
         }
     };
+    report_removal(global, action, &notes, &lost, &vms)
+}
+
+/// `None` if the server does not answer, or takes no VMs.
+async fn attached_vms(cluster: &Installation) -> Option<BTreeSet<String>> {
+    let machines = client_of(cluster)
+        .await
+        .ok()?
+        .machines()
+        .await
+        .ok()?
+        .into_iter();
+    let attached =
+        machines.filter(|machine| !matches!(machine.state(), State::Revoked | State::Removed));
+    Some(attached.map(|machine| machine.name).collect())
+}
+
+fn report_removal(
+    global: &GlobalArgs,
+    action: &str,
+    notes: &[String],
+    lost: &BTreeSet<String>,
+    vms: &BTreeSet<String>,
+) -> Result<()> {
     match global.output {
-        Output::Json => output::json(&json!({"action": action, "notes": notes})),
+        Output::Json => output::json(
+            &json!({"action": action, "notes": notes, "lostServices": lost, "lostVms": vms}),
+        ),
         Output::Table => {
             notes
                 .iter()

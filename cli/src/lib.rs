@@ -12,6 +12,7 @@ mod conditions;
 mod connect;
 mod connectivity;
 mod convert;
+mod dependents;
 mod dev_ca;
 mod diagnosis;
 mod drill;
@@ -19,6 +20,7 @@ mod drill_notice;
 mod egress;
 mod encryption;
 mod evacuate;
+mod evacuated;
 mod events;
 mod explain;
 #[cfg(test)]

@@ -5,7 +5,7 @@ mod tables;
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use clustermesh_api::limits::INVITATION_TTL_MAX_SECONDS;
 use clustermesh_api::roster::Roster;
@@ -18,6 +18,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::connect::{client_of, connect};
+use crate::dependents::tell_lost;
 use crate::global::{GlobalArgs, Output, parse_life};
 use crate::output;
 use join::{InitArgs, JoinArgs};
@@ -95,10 +96,14 @@ Examples:
 It can return only with a new invitation.
 
 Examples:
+  clustermesh mesh remove shop7 --dry-run
   clustermesh mesh remove shop7")]
     Remove {
         /// Name of the member
         name: String,
+        /// Name the Services that only this member serves, and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Take this cluster out of its mesh. It can return only with a new invitation
     Leave {
@@ -200,12 +205,35 @@ async fn run_command(global: &GlobalArgs, command: MeshCommand) -> Result<()> {
             "unlinked",
             Edit::Unlink(GroupLink { one, other }),
         ),
-        MeshCommand::Remove { name } => (format!("cluster {name}"), "removed", Edit::Remove(name)),
+        MeshCommand::Remove { name, dry_run } => return remove(global, name, dry_run).await,
     };
     let client = connect(global).await?;
     client.edit_roster(edit).await?;
     warn_of_absent_founders(&client).await;
     done(global, &object, action)
+}
+
+async fn remove(global: &GlobalArgs, name: String, is_dry_run: bool) -> Result<()> {
+    let (client, object) = (connect(global).await?, format!("cluster {name}"));
+    let lost = tell_lost(async { Ok(client.clone()) }, &name, is_dry_run).await?;
+    let action = if is_dry_run {
+        let roster = Roster::from(&client.roster().await?);
+        ensure!(
+            roster.members.contains_key(name.as_str()),
+            "{object} is no member; `clustermesh mesh members` lists all"
+        );
+        "would be removed (dry run)"
+    } else {
+        client.edit_roster(Edit::Remove(name)).await?;
+        warn_of_absent_founders(&client).await;
+        "removed"
+    };
+    match global.output {
+        Output::Json => {
+            output::json(&json!({"object": object, "action": action, "lostServices": lost}))
+        }
+        Output::Table => done(global, &object, action),
+    }
 }
 
 /// The change is stored, so a failure to ask is no failure of the command.

@@ -25,6 +25,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use crate::connect::client_of;
+use crate::dependents::tell_lost;
 use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::policy::admitting::{Admitting, admitting, to_text};
 use crate::{install, mesh, output};
@@ -98,6 +99,9 @@ pub struct DisconnectArgs {
     /// Both are members of a mesh, and stay connected by its roster. Remove only what `connect` has written
     #[arg(long)]
     pub keep_roster: bool,
+    /// Name the Services that lose their backends, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// Do not wait until the servers have followed
     #[arg(long)]
     pub no_wait: bool,
@@ -267,7 +271,18 @@ pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()
             _ => {}
         }
     }
+    let mut lost = BTreeMap::new();
+    for (cluster, peer) in sides.iter().filter(|_| !args.keep_roster) {
+        lost.insert(
+            peer.clone(),
+            tell_lost(client_of(cluster), peer, args.dry_run).await?,
+        );
+    }
     let mut action = "not connected";
+    if args.dry_run {
+        action = "nothing was changed (dry run)";
+        sides.clear();
+    }
     let mut unrevoked = Vec::new();
     for (cluster, peer) in &sides {
         // A user who may write the Secrets need not be allowed to ask the server, and a broken server must not keep a peer.
@@ -290,7 +305,7 @@ pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()
             ));
         }
     }
-    if args.keep_roster {
+    if args.keep_roster && !args.dry_run {
         action = "connected by the roster";
     }
     for (cluster, peer) in sides.iter().filter(|_| !args.no_wait && !args.keep_roster) {
@@ -301,7 +316,7 @@ pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()
     match global.output {
         Output::Table => output::print(&format!("{own} and {peer}: {action}\n")),
         Output::Json => output::json(
-            &json!({"clusters": [own, peer], "action": action, "notRevoked": unrevoked}),
+            &json!({"clusters": [own, peer], "action": action, "notRevoked": unrevoked, "lostServices": lost}),
         ),
     }
 }

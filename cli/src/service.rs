@@ -162,7 +162,11 @@ impl Found {
             evacuated: mesh
                 .evacuations
                 .iter()
-                .map(|order| order.cluster.clone())
+                .map(|order| {
+                    let percent =
+                        crate::evacuated::percent_of(&mesh.evacuations, &order.cluster, namespace);
+                    (order.cluster.clone(), percent)
+                })
                 .collect(),
             ..Facts::default()
         };

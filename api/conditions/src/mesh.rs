@@ -8,7 +8,7 @@ mod progress;
 mod settings;
 mod silence;
 
-use clustermesh_rpc::v1::{MeshStatusResponse, NodeStatus, node_status};
+use clustermesh_rpc::v1::{EvacuationStatus, MeshStatusResponse, NodeStatus, node_status};
 
 use crate::catalogue::mesh::{
     AGENT_DISCONNECTED, DRILL, EVACUATED, NO_QUORUM, NODE_DEAD, NODE_UNREACHABLE, SERVICE_STRANDED,
@@ -36,12 +36,15 @@ pub fn find(status: &MeshStatusResponse) -> Conditions {
     entries.extend(loss::find(status));
     entries.extend(settings::encryption(status));
     for order in &status.evacuations {
+        let (cluster, cause) = (&order.cluster, format!("it {}", evacuation_effect(order)));
+        let remedy = format!(
+            "to end it, run `clustermesh evacuate {cluster} --undo` where the order was given"
+        );
         entries.push(Condition {
             since_unix_ms: order.since_unix_ms,
-            ..EVACUATED.raise(
-                format!("cluster {}", order.cluster),
-                "it gets no new connections",
-            )
+            ..EVACUATED
+                .raise(format!("cluster {cluster}"), cause)
+                .with_remedy(remedy)
         });
     }
     entries.extend(status.drill.iter().map(|drill| {
@@ -124,7 +127,34 @@ pub fn some_of<'a>(mut names: impl ExactSizeIterator<Item = &'a str>) -> String 
     }
 }
 
+/// The effect of an evacuation, to follow its cluster's name.
+#[must_use]
+pub fn evacuation_effect(order: &EvacuationStatus) -> String {
+    let mut text = match order.staying_percent {
+        0 => "gets no new connections".to_owned(),
+        staying => format!(
+            "loses {} % of its new connections",
+            100_u32.saturating_sub(staying)
+        ),
+    };
+    if !order.namespaces.is_empty() {
+        text += &format!(
+            " in namespace {}",
+            some_of(order.namespaces.iter().map(String::as_str))
+        );
+    }
+    if order.kept_services_total > 0 {
+        text += &format!(
+            ", except for {} services without a ready backend elsewhere: {}",
+            order.kept_services_total,
+            some_of(order.kept_services.iter().map(String::as_str))
+        );
+    }
+    text
+}
+
 #[cfg(test)]
 mod large_tests;
+
 #[cfg(test)]
 mod tests;

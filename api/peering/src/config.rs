@@ -346,9 +346,10 @@ pub fn copied_config(
     if refused_bundle(peer, &config).is_some() {
         config.set_spiffe(SpiffeTrust::default());
     }
-    let orders = config.evacuates().filter(|(name, _)| may_evacuate(name));
-    let orders = BTreeMap::from_iter(orders.map(|(name, since)| (name.to_owned(), since)));
-    config.set_evacuates(orders);
+    let orders = config.orders(peer);
+    let orders = orders.filter(|order| order.cluster == peer || may_evacuate(&order.cluster));
+    let orders = orders.collect();
+    config.set_orders(peer, orders);
     Ok(config.encode())
 }
 
@@ -594,7 +595,7 @@ mod tests {
     #[test]
     fn the_copied_config_says_cached_with_canaries() {
         let value = br#"{"id":2,"capabilities":{"maxConnectedClusters":255},
-            "clustermesh.io":{"evacuatedSinceUnixMs":5,"evacuates":{"c3":7}}}"#;
+            "clustermesh.io":{"evacuatedSinceUnixMs":5,"evacuates":{"c3":7},"partlyEvacuates":{"c4":[8,{"percent":10}]}}}"#;
         let [config, unheeded] = [true, false].map(|follows| {
             let mut peer = judge("c2", r#"{"id":2}"#).unwrap();
             if !follows {
@@ -603,10 +604,11 @@ mod tests {
             let copy = copied_config(&peer, value, |_| follows).unwrap();
             ClusterConfig::decode(&copy).unwrap()
         });
-        assert_eq!(config.evacuates().collect::<Vec<_>>(), [("c3", 7)]);
-        assert_eq!(unheeded.evacuates().count(), 0);
+        let evacuated =
+            |config: &ClusterConfig| Vec::from_iter(config.orders("c2").map(|order| order.cluster));
+        assert_eq!(evacuated(&config), ["c2", "c3", "c4"]);
+        assert_eq!(evacuated(&unheeded), ["c2"]);
         assert!(unheeded.has_stand_ins() && !config.has_stand_ins());
-        assert_eq!(unheeded.evacuated_since_unix_ms(), Some(5));
         assert!(config.capabilities.cached && config.capabilities.synced_canaries);
         assert_eq!(config.capabilities.max_connected_clusters, 255);
     }

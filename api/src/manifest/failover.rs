@@ -20,6 +20,9 @@ pub(super) fn drain_fault(field: &str, seconds: Option<u32>) -> Option<(String, 
     (seconds? > DRAIN_SECONDS_MAX).then(|| (field.to_owned(), Fault::Check("must be 0 to 3600")))
 }
 
+/// The controller marks a global Service whose outside users kube-proxy serves. They do not follow a failover.
+pub const BY_KUBE_PROXY_ANNOTATION: &str = "clustermesh.io/outside-by-kube-proxy";
+
 /// Reactions of this cluster's nodes to failing backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 
 use super::{
     error::DecodeError,
+    evacuation::{EvacuationOrder, Extent},
     json::{self, is_default, null_is_default},
     spiffe::SpiffeTrust,
 };
@@ -41,7 +42,11 @@ pub struct ClusterConfigExtension {
     /// the order, ms since 1970. Each reader decides whether to follow.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub evacuates: BTreeMap<String, i64>,
-    /// The `drainSeconds` of both kinds of evacuation, by the evacuated cluster.
+    /// Orders that move only a part of the connections, by the evacuated cluster, which may be this one. Each has its time.
+    /// They stand apart because 0.3.0 would move all connections for an entry of the fields above.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub partly_evacuates: BTreeMap<String, (i64, Extent)>,
+    /// The `drainSeconds` of all kinds of evacuation, by the evacuated cluster.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub drain_seconds: BTreeMap<String, u32>,
     /// Other clusters whose pods may have the addresses of this cluster's.
@@ -182,37 +187,54 @@ impl From<EndpointSlicesExportMode> for String {
 }
 
 impl ClusterConfig {
-    /// Time since which the cluster wants no new connections, ms since 1970.
-    #[must_use]
-    pub fn evacuated_since_unix_ms(&self) -> Option<i64> {
-        self.extension.as_ref()?.evacuated_since_unix_ms
+    /// The evacuations that the operator of this cluster, which is called `own`, has ordered.
+    pub fn orders<'a>(&'a self, own: &'a str) -> impl Iterator<Item = EvacuationOrder> + 'a {
+        self.extension.iter().flat_map(move |held| {
+            let others = held.evacuates.iter();
+            let whole = others.map(|(cluster, since)| (cluster.as_str(), *since));
+            let whole = held
+                .evacuated_since_unix_ms
+                .map(|since| (own, since))
+                .into_iter()
+                .chain(whole);
+            let partial = held.partly_evacuates.iter();
+            let partial = partial
+                .map(|(cluster, (since, extent))| (cluster.as_str(), *since, extent.clone()));
+            let all = whole
+                .map(|(cluster, since)| (cluster, since, Extent::WHOLE))
+                .chain(partial);
+            all.map(move |(cluster, since_unix_ms, extent)| EvacuationOrder {
+                cluster: cluster.to_owned(),
+                since_unix_ms,
+                extent,
+                drain_seconds: held.drain_seconds.get(cluster).copied(),
+            })
+        })
     }
 
-    /// Sets the time since which the cluster wants no new connections; `None` = it takes them.
-    pub fn set_evacuated(&mut self, since_unix_ms: Option<i64>) {
-        self.extend(|extension| extension.evacuated_since_unix_ms = since_unix_ms);
-    }
-
-    /// Other clusters that this one's operator has evacuated, each with the time of the order.
-    pub fn evacuates(&self) -> impl Iterator<Item = (&str, i64)> {
-        let orders = self.extension.iter().flat_map(|held| &held.evacuates);
-        orders.map(|(cluster, since)| (cluster.as_str(), *since))
-    }
-
-    /// Sets the other clusters that should get no new connections, each with the time of the order.
-    pub fn set_evacuates(&mut self, orders: BTreeMap<String, i64>) {
-        self.extend(|extension| extension.evacuates = orders);
-    }
-
-    /// The time over which connections to an evacuated cluster are reset; `None`: they stay.
-    #[must_use]
-    pub fn drain_seconds(&self, cluster: &str) -> Option<u32> {
-        self.extension.as_ref()?.drain_seconds.get(cluster).copied()
-    }
-
-    /// Sets [`Self::drain_seconds`].
-    pub fn set_drain_seconds(&mut self, by_cluster: BTreeMap<String, u32>) {
-        self.extend(|extension| extension.drain_seconds = by_cluster);
+    /// Sets [`Self::orders`].
+    pub fn set_orders(&mut self, own: &str, orders: Vec<EvacuationOrder>) {
+        self.extend(|held| {
+            held.evacuated_since_unix_ms = None;
+            held.evacuates.clear();
+            held.partly_evacuates.clear();
+            held.drain_seconds.clear();
+            for order in orders {
+                let (cluster, since) = (order.cluster, order.since_unix_ms);
+                held.drain_seconds.extend(
+                    order
+                        .drain_seconds
+                        .map(|seconds| (cluster.clone(), seconds)),
+                );
+                if order.extent != Extent::WHOLE {
+                    held.partly_evacuates.insert(cluster, (since, order.extent));
+                } else if cluster == own {
+                    held.evacuated_since_unix_ms = Some(since);
+                } else {
+                    held.evacuates.insert(cluster, since);
+                }
+            }
+        });
     }
 
     /// Whether the cluster's operator lets pods of `cluster` have the same addresses.

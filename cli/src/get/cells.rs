@@ -86,6 +86,7 @@ fn cells(row: &Row) -> Vec<String> {
             .to_owned()
                 + match row.evacuation {
                     Some("evacuated") => ", evacuated",
+                    Some("partly") => ", partly evacuated",
                     Some(_) => ", kept despite evacuation",
                     None => "",
                 },

@@ -73,7 +73,7 @@ pub struct ServiceRow {
     pub global: bool,
     pub shared: bool,
     pub affinity: String,
-    /// `evacuated`: its backends get no new connections; `kept`: they do, though their cluster is evacuated.
+    /// `evacuated`: its backends get no new connections; `partly`: they get fewer; `kept`: they do, though their cluster is evacuated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evacuation: Option<&'static str>,
     /// No ServiceImportPolicy allows this peer to back the service.

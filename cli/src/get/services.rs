@@ -7,7 +7,7 @@ use clustermesh_client::Client;
 use clustermesh_rpc::v1::MeshStatusResponse;
 
 use super::{Row, ServiceRow, client_list, prefixes, read};
-use crate::evacuate;
+use crate::evacuated;
 use crate::get::GetKind;
 
 /// The services that `get services` lists, and those of this cluster as they were applied.
@@ -28,7 +28,7 @@ pub async fn list(
     let mut services = Vec::new();
     for row in rows {
         if let Row::Service(mut row) = row {
-            row.evacuation = evacuate::of_service(
+            row.evacuation = evacuated::of_service(
                 &status.evacuations,
                 &row.cluster,
                 &row.namespace,

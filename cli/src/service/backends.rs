@@ -49,8 +49,8 @@ pub struct Facts {
     pub silence: Silence,
     /// Its nodes translate between IPv4 and IPv6.
     pub translates: bool,
-    /// Clusters that new connections are to leave.
-    pub evacuated: BTreeSet<String>,
+    /// The percent of the Service's new connections that is to leave each cluster.
+    pub evacuated: BTreeMap<String, u8>,
     /// Probes of this cluster's backends that are not ready; `None`: there were none yet.
     pub readiness: BTreeMap<IpAddr, Option<Readiness>>,
 }
@@ -133,7 +133,7 @@ struct Choice {
     is_local: bool,
     condition: Condition,
     on_dead_node: bool,
-    evacuated: bool,
+    evacuated_percent: u8,
     rank: usize,
 }
 
@@ -147,8 +147,8 @@ impl Candidate for Choice {
     fn is_on_dead_node(&self) -> bool {
         self.on_dead_node
     }
-    fn is_evacuated(&self) -> bool {
-        self.evacuated
+    fn evacuated_percent(&self) -> u8 {
+        self.evacuated_percent
     }
     fn rank(&self) -> usize {
         self.rank
@@ -206,7 +206,7 @@ fn predicted(service: &StoredService, backends: &[Backend], facts: &Facts) -> BT
                 is_local: backend.cluster == facts.own,
                 condition: condition(backend),
                 on_dead_node: facts.silence.is_dead(&backend.cluster, &backend.node),
-                evacuated: facts.evacuated.contains(&backend.cluster),
+                evacuated_percent: facts.evacuated.get(&backend.cluster).copied().unwrap_or(0),
                 rank: match &service.object.spec.clusters {
                     // Nodes may differ on which other cluster is nearest.
                     clusters if clusters.nearest => usize::from(backend.cluster != facts.own),
@@ -346,7 +346,7 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
                 None => "it is terminating, and others are ready".to_owned(),
             }
         }
-        (false, false) if facts.evacuated.contains(&backend.cluster) => {
+        (false, false) if facts.evacuated.get(&backend.cluster) == Some(&100) => {
             format!("cluster {} is evacuated", backend.cluster)
         }
         (false, false) => match service.object.service_annotations().affinity {

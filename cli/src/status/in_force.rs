@@ -7,6 +7,7 @@ use anyhow::Result;
 use clustermesh_client::Client;
 use clustermesh_conditions::catalogue::kind_of;
 use clustermesh_conditions::{Condition, Wait};
+use clustermesh_rpc::v1::EvacuationStatus;
 use tokio::time::{Instant, sleep};
 
 use crate::conditions;
@@ -29,7 +30,9 @@ pub async fn wait(
         left.retain(|entry| kind_of(entry).wait != Wait::No);
         left.retain(|entry| !(ignore_peers && entry.object.starts_with("peer ")));
         // An evacuated peer may be down for maintenance, which must not stop deployments here.
-        for order in &status.evacuations {
+        let is_whole =
+            |order: &&EvacuationStatus| order.staying_percent == 0 && order.namespaces.is_empty();
+        for order in status.evacuations.iter().filter(is_whole) {
             let peer = format!("peer {}", order.cluster);
             left.retain(|entry| !is_cut(entry) || entry.object != peer);
         }

@@ -3,17 +3,18 @@
 //! The cluster that takes an order publishes it to all peers in its own configuration record. Each cluster follows the
 //! orders that it reads there. No order removes a service's last backends.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use clustermesh_api::keys::{
     CLUSTER_CONFIG_PREFIX, EVACUATIONS_PREFIX, LOCAL_SLICES_PREFIX, RecordKey,
     STORED_SERVICES_PREFIX, Tree,
 };
 use clustermesh_api::manifest::{
-    EvacuationManifest, EvacuationStatus, Import, KIND_EVACUATION, ManifestKind, StoredEvacuation,
-    StoredService,
+    EvacuationManifest, EvacuationStatus, Import, KIND_EVACUATION, StoredEvacuation, StoredService,
 };
-use clustermesh_api::records::{ClusterConfig, ClusterService, EndpointSlice};
+use clustermesh_api::records::{
+    ClusterConfig, ClusterService, EndpointSlice, EvacuationOrder, Extent,
+};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::DRAIN_IGNORED;
 use clustermesh_conditions::mesh::some_of;
@@ -25,11 +26,13 @@ use crate::keys;
 use crate::reader::{Kv, Reader};
 use crate::settings::ClusterSettings;
 
-/// A cluster that gets no new connections from this one.
+/// The orders that move the same part of this cluster's new connections away from one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evacuation {
     /// The cluster.
     pub cluster: String,
+    /// That part.
+    pub extent: Extent,
     /// The order was given in this cluster.
     pub is_ordered_here: bool,
     /// Other clusters in which it was given, except the evacuated cluster itself.
@@ -87,25 +90,17 @@ pub(crate) fn delete(draft: &mut Draft<'_>, settings: &ClusterSettings, name: &s
 
 /// Puts all orders that were given here into the cluster's own configuration.
 pub fn announce(reader: &dyn Reader, settings: &ClusterSettings, config: &mut ClusterConfig) {
-    let mut orders = orders(reader);
-    config.set_evacuated(orders.remove(&settings.name));
-    config.set_evacuates(orders);
-    let stored = reader.list(EVACUATIONS_PREFIX.as_bytes());
-    let drains = stored.iter().filter_map(|kv| {
-        let order = StoredEvacuation::decode(&kv.value).ok()?.object;
-        Some((order.metadata.name, order.spec.drain_seconds?))
-    });
-    config.set_drain_seconds(drains.collect());
-}
-
-/// Orders that were given here: each cluster, and the time of the order.
-fn orders(reader: &dyn Reader) -> BTreeMap<String, i64> {
     let stored = reader.list(EVACUATIONS_PREFIX.as_bytes());
     let order = |kv: &Kv| {
-        let order = StoredEvacuation::decode(&kv.value).ok()?;
-        Some((cluster_of(&kv.key)?, order.status.since_unix_ms))
+        let StoredEvacuation { object, status } = StoredEvacuation::decode(&kv.value).ok()?;
+        Some(EvacuationOrder {
+            cluster: object.metadata.name,
+            since_unix_ms: status.since_unix_ms,
+            extent: object.spec.extent(),
+            drain_seconds: object.spec.drain_seconds,
+        })
     };
-    stored.iter().filter_map(order).collect()
+    config.set_orders(&settings.name, stored.iter().filter_map(order).collect());
 }
 
 fn tell_peers(draft: &mut Draft<'_>, settings: &ClusterSettings) {
@@ -120,7 +115,7 @@ fn tell_peers(draft: &mut Draft<'_>, settings: &ClusterSettings) {
     }
 }
 
-/// All clusters that get no new connections from this one, by name.
+/// All evacuations that this cluster follows, by the evacuated cluster's name.
 #[must_use]
 pub fn evacuations(reader: &dyn Reader, settings: &ClusterSettings) -> Vec<Evacuation> {
     let configs: BTreeMap<String, ClusterConfig> = reader
@@ -128,39 +123,37 @@ pub fn evacuations(reader: &dyn Reader, settings: &ClusterSettings) -> Vec<Evacu
         .iter()
         .filter_map(|kv| Some((cluster_of(&kv.key)?, ClusterConfig::decode(&kv.value).ok()?)))
         .collect();
-    let mut found: BTreeMap<String, Found> = BTreeMap::new();
-    for (cluster, since) in orders(reader) {
-        found
-            .entry(cluster)
-            .or_default()
-            .note(since)
-            .is_ordered_here = true;
-    }
+    let mut found = BTreeMap::new();
     for (teller, config) in &configs {
-        if let Some(since) = config.evacuated_since_unix_ms() {
-            found.entry(teller.clone()).or_default().note(since);
-        }
-        let others = config.evacuates().filter(|_| *teller != settings.name);
-        for (cluster, since) in others.filter(|(cluster, _)| configs.contains_key(*cluster)) {
-            let found = found.entry(cluster.to_owned()).or_default().note(since);
-            found.ordered_by.push(teller.clone());
+        let is_here = *teller == settings.name;
+        let orders = config.orders(teller);
+        for order in orders.filter(|order| is_here || configs.contains_key(&order.cluster)) {
+            let key = (order.cluster.clone(), order.extent.clone());
+            let held = found.entry(key).or_insert_with(|| Evacuation {
+                cluster: order.cluster,
+                extent: order.extent,
+                is_ordered_here: false,
+                ordered_by: Vec::new(),
+                since_unix_ms: order.since_unix_ms,
+                kept: Vec::new(),
+            });
+            held.since_unix_ms = held.since_unix_ms.min(order.since_unix_ms);
+            held.is_ordered_here |= is_here;
+            if !is_here && *teller != held.cluster {
+                held.ordered_by.push(teller.clone());
+            }
         }
     }
-    if found.is_empty() {
-        return Vec::new();
+    let mut found = Vec::from_iter(found.into_values());
+    if !found.is_empty() {
+        add_kept(
+            reader,
+            settings,
+            &Vec::from_iter(configs.into_keys()),
+            &mut found,
+        );
     }
-    let evacuated: BTreeSet<String> = found.keys().cloned().collect();
-    let mut kept = kept_services(reader, settings, &evacuated);
     found
-        .into_iter()
-        .map(|(cluster, found)| Evacuation {
-            kept: kept.remove(&cluster).unwrap_or_default(),
-            cluster,
-            is_ordered_here: found.is_ordered_here,
-            ordered_by: found.ordered_by,
-            since_unix_ms: found.since_unix_ms.unwrap_or_default(),
-        })
-        .collect()
 }
 
 /// Names the peers that reset no connections, for each order of this cluster that asks for resets.
@@ -194,35 +187,13 @@ pub fn ignored_drains<'a>(
     found.collect()
 }
 
-/// The orders to evacuate one cluster.
-#[derive(Default)]
-struct Found {
-    is_ordered_here: bool,
-    ordered_by: Vec<String>,
-    since_unix_ms: Option<i64>,
-}
-
-impl Found {
-    /// Keeps the time of the first order.
-    fn note(&mut self, since_unix_ms: i64) -> &mut Self {
-        let first = self.since_unix_ms.unwrap_or(since_unix_ms);
-        self.since_unix_ms = Some(first.min(since_unix_ms));
-        self
-    }
-}
-
-/// Global services with ready backends in these clusters only, by cluster.
-fn kept_services(
+/// Finds the global services that have ready backends in evacuated clusters only.
+fn add_kept(
     reader: &dyn Reader,
     settings: &ClusterSettings,
-    evacuated: &BTreeSet<String>,
-) -> BTreeMap<String, Vec<String>> {
-    let clusters: Vec<String> = reader
-        .list(CLUSTER_CONFIG_PREFIX.as_bytes())
-        .iter()
-        .filter_map(|kv| cluster_of(&kv.key))
-        .collect();
-    let mut kept: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    clusters: &[String],
+    found: &mut [Evacuation],
+) {
     for kv in reader.list(STORED_SERVICES_PREFIX.as_bytes()) {
         let Ok(service) = StoredService::decode(&kv.value) else {
             continue;
@@ -246,19 +217,34 @@ fn kept_services(
                 has_ready_backend(reader, settings, cluster, &metadata.namespace, name)
             })
             .collect();
-        if serving.iter().all(|cluster| evacuated.contains(*cluster)) {
-            for cluster in serving {
-                let name = format!("{}/{name}", metadata.namespace);
-                kept.entry(cluster.clone()).or_default().push(name);
+        let percent_of = |cluster: &&String| {
+            let orders = found.iter().filter(|order| order.cluster == **cluster);
+            orders
+                .map(|order| order.extent.percent_in(&metadata.namespace))
+                .max()
+                .unwrap_or(0)
+        };
+        let least = serving.iter().map(percent_of).min().unwrap_or(0);
+        for order in found
+            .iter_mut()
+            .filter(|order| serving.contains(&&order.cluster))
+        {
+            // Connections leave for a cluster without an order. After a whole evacuation, they also go to one with a partial order.
+            let is_kept = match order.extent.percent_in(&metadata.namespace) {
+                0 => false,
+                100 => least == 100,
+                _ => least > 0,
+            };
+            if is_kept {
+                order.kept.push(format!("{}/{name}", metadata.namespace));
             }
         }
     }
     // An import has the name of its exports, which may be global too.
-    for names in kept.values_mut() {
-        names.sort_unstable();
-        names.dedup();
+    for order in found {
+        order.kept.sort_unstable();
+        order.kept.dedup();
     }
-    kept
 }
 
 fn has_ready_backend(
@@ -297,14 +283,7 @@ fn config_key(cluster: &str) -> bytes::Bytes {
 
 fn cluster_of(key: &[u8]) -> Option<String> {
     match RecordKey::parse(key) {
-        Ok(
-            RecordKey::ClusterConfig { cluster }
-            | RecordKey::Manifest {
-                kind: ManifestKind::Evacuation,
-                name: cluster,
-                ..
-            },
-        ) => Some(cluster),
+        Ok(RecordKey::ClusterConfig { cluster }) => Some(cluster),
         _ => None,
     }
 }
@@ -385,7 +364,7 @@ mod tests {
     }
 
     fn told(lab: &Lab) -> Option<i64> {
-        config(lab, "c1").evacuated_since_unix_ms()
+        config(lab, "c1").extension?.evacuated_since_unix_ms
     }
 
     fn take_back(lab: &mut Lab, cluster: &str) {
@@ -400,6 +379,24 @@ mod tests {
     }
 
     #[test]
+    fn a_partial_order_is_hidden_from_earlier_releases_and_keeps_only_its_namespaces() {
+        for (namespace, kept) in [("shop", &["shop/there"][..]), ("mail", &[])] {
+            let mut lab = lab();
+            let order = serde_json::json!({"apiVersion": "clustermesh.io/v1", "kind": "Evacuation", "metadata": {"name": "c2"},
+                "spec": {"percent": 10, "namespaces": [namespace]}});
+            lab.apply(&[order.to_string().into()]);
+            assert!(config(&lab, "c1").extension.unwrap().evacuates.is_empty());
+            let [found] = &evacuations(&lab.reader, &lab.settings)[..] else {
+                panic!("there is one order");
+            };
+            assert_eq!(found.extent.percent_in(namespace), 10);
+            assert_eq!(found.kept, kept);
+            take_back(&mut lab, "c2");
+            assert_eq!(evacuations(&lab.reader, &lab.settings), []);
+        }
+    }
+
+    #[test]
     fn an_order_about_another_cluster_is_told_and_names_what_keeps_its_backends() {
         let mut lab = lab();
         assert_eq!(evacuations(&lab.reader, &lab.settings), []);
@@ -408,14 +405,12 @@ mod tests {
         assert_eq!(told(&lab), None);
         let orders = |lab: &Lab| -> Vec<(String, i64)> {
             let config = config(lab, "c1");
-            let orders = config.evacuates();
-            orders
-                .map(|(name, since)| (name.to_owned(), since))
-                .collect()
+            Vec::from_iter(config.extension.unwrap_or_default().evacuates)
         };
         assert_eq!(orders(&lab), [("c2".to_owned(), since)]);
         let expected = Evacuation {
             cluster: "c2".to_owned(),
+            extent: Extent::WHOLE,
             is_ordered_here: true,
             ordered_by: Vec::new(),
             since_unix_ms: since,
@@ -449,7 +444,13 @@ mod tests {
         let mut lab = lab();
         let mut theirs = config(&lab, "c2");
         // This cluster does not know `c9`.
-        theirs.set_evacuates([("c1".to_owned(), 7), ("c9".to_owned(), 8)].into());
+        theirs.set_orders(
+            "c2",
+            vec![
+                EvacuationOrder::whole("c1", 7),
+                EvacuationOrder::whole("c9", 8),
+            ],
+        );
         lab.reader
             .apply([(config_key("c2"), Some(theirs.encode()))]);
         let found = evacuations(&lab.reader, &lab.settings);
@@ -460,7 +461,7 @@ mod tests {
         assert_eq!(found.ordered_by, ["c2"]);
         assert!(!found.is_ordered_here);
         // This cluster does not publish it as its own order.
-        assert_eq!(config(&lab, "c1").evacuates().count(), 0);
+        assert_eq!(config(&lab, "c1").orders("c1").count(), 0);
     }
 
     #[test]
@@ -476,7 +477,7 @@ mod tests {
         // The server does the same when it starts.
         let mut anew = ClusterConfig::default();
         announce(&lab.reader, &lab.settings, &mut anew);
-        assert_eq!(anew.evacuated_since_unix_ms(), Some(since));
+        assert_eq!(anew.extension.unwrap().evacuated_since_unix_ms, Some(since));
         take_back(&mut lab, "c1");
         assert_eq!(told(&lab), None);
     }

@@ -6,6 +6,7 @@ use clustermesh_api::manifest::{
     CidrGroupManifest, ManifestKind, NetworkPolicySpec, StoredCloudNode, StoredDrill,
     StoredEgressGatewayPolicy, StoredManifest, TracingPolicyManifest,
 };
+use clustermesh_api::records::EvacuationOrder;
 use ipnetwork::IpNetwork;
 
 use crate::announce::Announced;
@@ -63,8 +64,8 @@ pub enum Change {
         name: ClusterName,
         /// Its settings.
         config: Option<ClusterConfig>,
-        /// Clusters that should get no new connections by its operator's order, each with its `drainSeconds`.
-        evacuates: Box<[(ClusterName, Option<u32>)]>,
+        /// The orders of its operator.
+        evacuates: Box<[EvacuationOrder]>,
         /// Roots of its SPIFFE trust domain, if it issues SVIDs.
         spiffe_roots: Option<Roots>,
         /// The spare tunnel addresses that it has given to nodes of this cluster.
@@ -85,13 +86,6 @@ pub enum Change {
         cluster: ClusterName,
         /// The drill.
         record: Option<Box<StoredDrill>>,
-    },
-    /// The operator's order about a cluster, given in this one.
-    Evacuation {
-        /// The cluster.
-        cluster: ClusterName,
-        /// It gets no new connections.
-        is_ordered: bool,
     },
     /// A service declared in this cluster.
     Service {

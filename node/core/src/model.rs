@@ -384,15 +384,6 @@ impl Model {
             }
             Change::Drill { cluster, record } => self.apply_drill(cluster, record),
             Change::CloudNode { name, record } => self.apply_cloud_node(&name, record),
-            Change::Evacuation {
-                cluster,
-                is_ordered,
-            } => {
-                if let Some(source) = self.source(&cluster) {
-                    self.sources.set_evacuated(source, is_ordered);
-                    self.services.mark_source(source);
-                }
-            }
             Change::Service {
                 service,
                 declaration,

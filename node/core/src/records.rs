@@ -278,8 +278,6 @@ pub struct ClusterConfig {
     pub id: u16,
     /// It publishes endpoint slices; otherwise its backends are read from service records.
     pub slices: bool,
-    /// It wants no new connections.
-    pub evacuated: bool,
     /// Selectors in the rules of its policies mean only itself, unless they name a cluster.
     pub is_policy_local: bool,
 }

@@ -113,7 +113,6 @@ fn shared() -> Vec<Change> {
         config: Some(ClusterConfig {
             id,
             slices: true,
-            evacuated: false,
             is_policy_local: false,
         }),
         evacuates: Box::default(),
@@ -286,10 +285,10 @@ fn a_service_leads_to_backends_of_both_clusters_and_each_has_its_own_policies() 
 
 #[test]
 fn an_evacuated_cluster_gets_nothing_and_the_reason_is_named() {
-    let order = Change::Evacuation {
-        cluster: "west".into(),
-        is_ordered: true,
-    };
+    let mut order = shared().remove(0);
+    if let Change::Cluster { evacuates, .. } = &mut order {
+        *evacuates = [clustermesh_api::records::EvacuationOrder::whole("west", 0)].into();
+    }
     let found = ask(&[east(vec![order])], "shop/web-1", "shop/db").unwrap();
     let service = found.service.unwrap();
     assert!(!service.moves_syns, "no other backend is left");

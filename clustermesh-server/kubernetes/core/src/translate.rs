@@ -21,10 +21,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{
-    API_VERSION, CLUSTERS_ANNOTATION, ClusterPreference, FAILOVER_ANNOTATION, KIND_SERVICE,
-    KIND_WORKLOAD, Manifest, Metadata, NAT46X64_ANNOTATION, NoAddress, Object, Protocol,
-    ServiceAnnotations, ServiceEndpoints, ServiceManifest, ServicePort, ServiceSpec,
-    WorkloadManifest, WorkloadSpec,
+    API_VERSION, BY_KUBE_PROXY_ANNOTATION, CLUSTERS_ANNOTATION, ClusterPreference,
+    FAILOVER_ANNOTATION, KIND_SERVICE, KIND_WORKLOAD, Manifest, Metadata, NAT46X64_ANNOTATION,
+    NoAddress, Object, Protocol, ServiceAnnotations, ServiceEndpoints, ServiceManifest,
+    ServicePort, ServiceSpec, WorkloadManifest, WorkloadSpec,
 };
 use clustermesh_api::names::POD_UID_ANNOTATION;
 use k8s_openapi::api::core::v1::{
@@ -212,7 +212,7 @@ pub fn label_hosts(manifest: &mut Manifest, namespace: &Labels) {
 /// # Errors
 /// The mesh does not have it, and why.
 pub fn service(service: &Service, backends: &Backends) -> Result<Manifest, LeftOut> {
-    let annotations: BTreeMap<_, _> = service
+    let mut annotations: BTreeMap<_, _> = service
         .metadata
         .annotations
         .iter()
@@ -233,6 +233,9 @@ pub fn service(service: &Service, backends: &Backends) -> Result<Manifest, LeftO
     let translated = if backends.is_last_resort {
         alone::service(service, spec, annotations, backends)
     } else if is_global {
+        if options::is_external(&spec) {
+            annotations.insert(BY_KUBE_PROXY_ANNOTATION.to_owned(), "true".to_owned());
+        }
         balanced(service, spec, annotations, backends)
     } else if backends.is_for_kube_proxy {
         pods_only::addresses_of_api_server(service, spec, backends).ok_or(LeftOut::KubeProxy)

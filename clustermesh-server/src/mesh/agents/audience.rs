@@ -3,10 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 
 use clustermesh_api::keys::{
-    CLUSTER_CONFIG_PREFIX, COPIED_ADDRESSES_PREFIX, SECRETS_PREFIX, STORED_SERVICES_PREFIX,
-    WORKLOADS_PREFIX,
+    CLUSTER_CONFIG_PREFIX, COPIED_ADDRESSES_PREFIX, EVACUATIONS_PREFIX, SECRETS_PREFIX,
+    STORED_SERVICES_PREFIX, WORKLOADS_PREFIX,
 };
-use clustermesh_api::manifest::{CiliumPolicyManifest, ManifestKind};
+use clustermesh_api::manifest::{CiliumPolicyManifest, ManifestKind, StoredEvacuation};
+use clustermesh_api::records::Extent;
 use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
 use clustermesh_core::{EventKind, StoredEvent, Version};
 use serde::Deserialize;
@@ -129,6 +130,10 @@ impl Audience {
         } else if below(key, WORKLOADS_PREFIX).is_some() {
             let workload: Workload = serde_json::from_slice(value).ok()?;
             Some(Self::Node(workload.spec.node))
+        } else if below(key, EVACUATIONS_PREFIX).is_some() {
+            // An agent of 0.3.0 would move all connections. No node has the empty name.
+            let order = StoredEvacuation::decode(value).ok()?.object.spec;
+            (order.extent() != Extent::WHOLE).then(|| Self::Node("".into()))
         } else if let Some(service) = below(key, COPIED_SERVICES_PREFIX) {
             Some(Self::WithoutSlices(service.split('/').next()?.into()))
         } else {
@@ -222,6 +227,25 @@ mod tests {
     use clustermesh_api::records::{IpExtension, IpIdentityPair};
 
     use super::*;
+
+    #[test]
+    fn no_agent_gets_a_partial_evacuation() {
+        for (spec, expected) in [
+            ("{}", None),
+            (r#"{"percent":10}"#, Some(Audience::Node("".into()))),
+        ] {
+            let order = format!(
+                r#"{{"apiVersion":"clustermesh.io/v1","kind":"Evacuation","metadata":{{"name":"b"}},"spec":{spec},"status":{{}}}}"#
+            );
+            assert_eq!(
+                Audience::narrowed(
+                    format!("{EVACUATIONS_PREFIX}b").as_bytes(),
+                    order.as_bytes()
+                ),
+                expected
+            );
+        }
+    }
 
     #[test]
     fn only_pods_in_the_pod_cidrs_of_our_nodes_can_be_left_out() {

@@ -111,6 +111,8 @@ fn evacuated(shared: &Shared) -> Vec<EvacuationStatus> {
                 since_unix_ms: found.since_unix_ms,
                 kept_services: found.kept,
                 kept_services_total: total,
+                staying_percent: 100_u8.saturating_sub(found.extent.percent).into(),
+                namespaces: found.extent.namespaces.into_iter().collect(),
             }
         })
         .collect()

@@ -33,6 +33,16 @@ spec:
                 description: "Established TCP connections to the cluster are reset, spread over this time, 0 to 3600. Left out: they stay."
                 minimum: 0
                 type: integer
+              namespaces:
+                description: "Only the Services of these namespaces move, at most 64. Left out: all do."
+                items:
+                  type: string
+                type: array
+              percent:
+                description: "The share of the cluster's new connections that goes elsewhere, 1 to 100. Left out: 100."
+                maximum: 255
+                minimum: 0
+                type: integer
             type: object
         required: []
         type: object

@@ -9,6 +9,7 @@ mod doubt;
 mod drill;
 mod excluded;
 mod long;
+mod migration;
 mod moved;
 mod paths;
 mod picture;

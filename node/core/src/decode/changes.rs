@@ -121,10 +121,6 @@ impl Decoder {
                     _ => None,
                 },
             },
-            ManifestKind::Evacuation => Change::Evacuation {
-                cluster: self.name_of(&name),
-                is_ordered: record.is_some(),
-            },
             ManifestKind::Service => Change::Service {
                 service: service_name(namespace, name),
                 declaration: match record {
@@ -279,14 +275,10 @@ impl Decoder {
 
     fn cluster_config(&self, cluster: &str, record: Option<Record>) -> Change {
         let evacuates = match &record {
-            Some(Record::ClusterConfig(config)) => config
-                .evacuates()
-                // There are no more clusters, whatever a peer says.
-                .take(MAX_PEERS)
-                .map(|(name, _)| name)
-                .chain(config.evacuated_since_unix_ms().and(Some(cluster)))
-                .map(|name| (self.name_of(name), config.drain_seconds(name)))
-                .collect(),
+            // There are no more clusters, whatever a peer says.
+            Some(Record::ClusterConfig(config)) => {
+                config.orders(cluster).take(MAX_PEERS + 1).collect()
+            }
             _ => Box::default(),
         };
         let spiffe_roots = match &record {
@@ -326,7 +318,6 @@ impl Decoder {
                     EndpointSlicesExportMode::ServicesAndEndpointSlices
                         | EndpointSlicesExportMode::EndpointSlicesOnly
                 ),
-                evacuated: config.evacuated_since_unix_ms().is_some(),
                 is_policy_local: config.policy_default_local_cluster(),
             }),
             _ => None,

@@ -1,6 +1,6 @@
 //! Chooses the backends of a service: those on living nodes, then by affinity, then readiness, then the own zone.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::records::{Affinity, Condition, ServiceDeclaration};
 
@@ -15,8 +15,16 @@ pub trait Candidate {
     fn condition(&self) -> Condition;
     /// Its node does not answer this one.
     fn is_on_dead_node(&self) -> bool;
-    /// Its cluster is evacuated.
-    fn is_evacuated(&self) -> bool;
+    /// The share of its new connections that an evacuation of its cluster moves elsewhere, 0 to 100.
+    fn evacuated_percent(&self) -> u8;
+    /// An evacuation moves all its new connections.
+    fn is_evacuated(&self) -> bool {
+        self.evacuated_percent() >= 100
+    }
+    /// An evacuation moves some of them.
+    fn is_partly_evacuated(&self) -> bool {
+        (1..100).contains(&self.evacuated_percent())
+    }
     /// The place of its cluster in the service's preference: the lowest one with a ready backend gets everything.
     fn rank(&self) -> usize {
         0
@@ -25,9 +33,9 @@ pub trait Candidate {
     fn is_in_own_zone(&self) -> bool {
         false
     }
-    /// Backends with a share of their own: the own zone goes first within each group.
-    fn group(&self) -> u16 {
-        0
+    /// The number and the weight of the backends with which it has a share of their own. The own zone goes first within each group.
+    fn group(&self) -> (u16, u32) {
+        (0, 1)
     }
 }
 
@@ -128,9 +136,96 @@ pub fn select<C: Candidate>(
     on_dead_nodes
 }
 
-/// Returns the backends that take new connections. There is more than one part only while too few of the preferred ones
-/// are ready. The first part then gets a share as large as its health, compared with [`Wish::min_ready_percent`] and [`Wish::min_ready`].
+/// Returns the backends that take new connections, in parts.
+///
+/// Backends that are partly evacuated come last, and keep the rest of the share that they would have. The other connections go where a whole
+/// evacuation would send it. As with that, they lose nothing while no other backend is ready.
 pub fn spread<C: Candidate + Clone>(
+    candidates: Vec<C>,
+    wish: &Wish,
+) -> (Vec<Part<C>>, OnDeadNodes) {
+    spread_narrowed(candidates, wish, |_| ())
+}
+
+/// As [`spread`]. `narrow` removes the backends of a part that this node does not use, before any share is computed from them.
+pub fn spread_narrowed<C: Candidate + Clone>(
+    mut candidates: Vec<C>,
+    wish: &Wish,
+    narrow: impl Fn(&mut Vec<C>),
+) -> (Vec<Part<C>>, OnDeadNodes) {
+    let choose = |candidates| {
+        let (mut parts, on_dead_nodes) = spill_over(candidates, wish);
+        parts.iter_mut().for_each(|part| narrow(&mut part.backends));
+        (parts, on_dead_nodes)
+    };
+    let is_leaving = |c: &C| c.is_partly_evacuated();
+    if !candidates.iter().any(is_leaving) {
+        return choose(candidates);
+    }
+    let (usual, on_dead_nodes) = choose(candidates.clone());
+    candidates.retain(|c| !is_leaving(c));
+    let (mut parts, _) = choose(candidates);
+    if !parts
+        .first()
+        .is_some_and(|first| first.backends.iter().all(takes_more))
+    {
+        return (usual, on_dead_nodes);
+    }
+    // By percent and group, so that all backends of a part have the same share.
+    let mut staying = BTreeMap::<_, (Vec<C>, f64)>::new();
+    for (backend, share) in shares(&usual).filter(|(backend, _)| is_leaving(backend)) {
+        let percent = backend.evacuated_percent();
+        let held = staying.entry((percent, backend.group())).or_default();
+        held.0.push(backend.clone());
+        held.1 += share * f64::from(100 - percent) / 100.0;
+    }
+    let rest = 1.0 - staying.values().map(|(_, share)| share).sum::<f64>();
+    let sum: f64 = parts.iter().map(|part| f64::from(part.share)).sum();
+    for part in parts.iter_mut().filter(|_| !staying.is_empty()) {
+        part.share = thousandths(rest * f64::from(part.share) / sum);
+    }
+    parts.extend(staying.into_values().map(|(backends, share)| Part {
+        backends,
+        share: thousandths(share),
+        health: None,
+    }));
+    (parts, on_dead_nodes)
+}
+
+/// Each backend's share of all new connections, from 0 to 1.
+fn shares<C: Candidate>(parts: &[Part<C>]) -> impl Iterator<Item = (&C, f64)> {
+    let sum: f64 = parts.iter().map(|part| f64::from(part.share)).sum();
+    parts.iter().flat_map(move |part| {
+        let mut sizes = BTreeMap::<(u16, u32), f64>::new();
+        for backend in &part.backends {
+            *sizes.entry(backend.group()).or_default() += 1.0;
+        }
+        let weights: f64 = sizes.keys().map(|(_, weight)| f64::from(*weight)).sum();
+        part.backends.iter().map(move |backend| {
+            let group = backend.group();
+            let of_group = f64::from(part.share) / sum * f64::from(group.1) / weights;
+            (backend, of_group / sizes.get(&group).unwrap_or(&1.0))
+        })
+    })
+}
+
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the value is clamped"
+)]
+fn thousandths(share: f64) -> u32 {
+    (share * 1_000.0).round().clamp(1.0, 1_000.0) as u32
+}
+
+/// Whether a backend can take the connections that others leave.
+fn takes_more(c: &impl Candidate) -> bool {
+    c.condition() == Condition::Ready && !c.is_on_dead_node() && !c.is_evacuated()
+}
+
+/// There is more than one part only while too few of the preferred backends are ready. The first part then gets a share as large as
+/// its health, compared with [`Wish::min_ready_percent`] and [`Wish::min_ready`].
+fn spill_over<C: Candidate + Clone>(
     mut candidates: Vec<C>,
     wish: &Wish,
 ) -> (Vec<Part<C>>, OnDeadNodes) {
@@ -140,8 +235,6 @@ pub fn spread<C: Candidate + Clone>(
     while left > 0 {
         let mut used = candidates.clone();
         let found = select(&mut used, wish.global, wish.affinity);
-        let takes_more =
-            |c: &C| c.condition() == Condition::Ready && !c.is_on_dead_node() && !c.is_evacuated();
         let are_ready = used.iter().all(takes_more);
         if parts.is_empty() {
             on_dead_nodes = found;
@@ -185,7 +278,7 @@ pub fn spread<C: Candidate + Clone>(
 /// Keeps those of the own zone, in each group that has one there.
 fn keep_nearest<C: Candidate>(used: &mut Vec<C>) {
     let near = used.iter().filter(|c| c.is_in_own_zone());
-    let groups: BTreeSet<u16> = near.map(C::group).collect();
+    let groups: BTreeSet<(u16, u32)> = near.map(C::group).collect();
     used.retain(|c| c.is_in_own_zone() || !groups.contains(&c.group()));
 }
 
@@ -206,8 +299,8 @@ mod tests {
         fn is_on_dead_node(&self) -> bool {
             false
         }
-        fn is_evacuated(&self) -> bool {
-            false
+        fn evacuated_percent(&self) -> u8 {
+            0
         }
     }
 
@@ -225,8 +318,8 @@ mod tests {
         fn is_on_dead_node(&self) -> bool {
             self.1
         }
-        fn is_evacuated(&self) -> bool {
-            false
+        fn evacuated_percent(&self) -> u8 {
+            0
         }
     }
 
@@ -244,8 +337,8 @@ mod tests {
         fn is_on_dead_node(&self) -> bool {
             false
         }
-        fn is_evacuated(&self) -> bool {
-            self.2
+        fn evacuated_percent(&self) -> u8 {
+            100 * u8::from(self.2)
         }
     }
 
@@ -374,8 +467,8 @@ mod tests {
         fn is_on_dead_node(&self) -> bool {
             false
         }
-        fn is_evacuated(&self) -> bool {
-            false
+        fn evacuated_percent(&self) -> u8 {
+            0
         }
         fn rank(&self) -> usize {
             self.0
@@ -404,7 +497,46 @@ mod tests {
         }
     }
 
+    /// A backend of this or another cluster, with its evacuated percent and its cluster's weight.
+    #[derive(Clone, Copy, Debug)]
+    struct Leaving(bool, Condition, u8, Option<u32>);
+
+    impl Candidate for Leaving {
+        fn is_local(&self) -> bool {
+            self.0
+        }
+        fn condition(&self) -> Condition {
+            self.1
+        }
+        fn is_on_dead_node(&self) -> bool {
+            false
+        }
+        fn evacuated_percent(&self) -> u8 {
+            self.2
+        }
+        fn group(&self) -> (u16, u32) {
+            self.3.map_or((0, 1), |weight| (self.0.into(), weight))
+        }
+    }
+
     proptest! {
+        #[test]
+        fn a_partial_evacuation_moves_its_share_unless_nobody_else_is_ready(
+            percent in 0..=100_u8, here in 1..9_u32, there in 1..9_u32, is_ready: bool, prefers_local: bool,
+            weights in proptest::option::of((1..100_u32, 1..100_u32)),
+        ) {
+            let mut candidates = Vec::from_iter((0..here).map(|_| Leaving(L, Ready, percent, weights.map(|of| of.0))));
+            candidates.extend((0..there).map(|_| Leaving(R, if is_ready { Ready } else { Draining }, 0, weights.map(|of| of.1))));
+            let affinity = if prefers_local { Affinity::Local } else { Affinity::None };
+            let (parts, _) = spread(candidates, &Wish { global: true, affinity, ..Wish::default() });
+            let local: f64 = shares(&parts).filter(|(backend, _)| backend.0).map(|(_, share)| share).sum();
+
+            let (own, other) = weights.unwrap_or((here, there));
+            let usual = if prefers_local { 1.0 } else { f64::from(own) / f64::from(own + other) };
+            let expected = if is_ready { usual * f64::from(100 - percent) / 100.0 } else { 1.0 };
+            proptest::prop_assert!((local - expected).abs() < 0.002, "{local} in place of {expected}");
+        }
+
         #[test]
         fn a_minimum_number_holds_whether_or_not_the_failed_pods_still_exist(ready in 1..20_u32, failed in 0..20_usize) {
             let mut candidates = vec![(L, Unusable); failed];

@@ -11,6 +11,12 @@ const PLACES_MAX: u64 = 2_048;
 /// Places for each backend, to round by.
 const PLACES_PER_BACKEND: u64 = 4;
 
+/// The length that a list with shares aims at.
+#[must_use]
+pub fn places(backends: u64) -> u64 {
+    (backends * PLACES_PER_BACKEND).clamp(PLACES_MIN, PLACES_MAX)
+}
+
 /// How often each backend of a cluster stands in the list, so that every cluster gets its share whatever the number of
 /// its backends. `clusters` has the weight and the number of backends of each; no number may be 0.
 #[must_use]
@@ -23,16 +29,16 @@ pub fn copies<K: Ord + Copy>(clusters: &BTreeMap<K, (u32, usize)>) -> BTreeMap<K
         })
         .collect();
     let backends: u64 = clusters.values().map(|(_, count)| count).sum();
-    let wanted = (backends * PLACES_PER_BACKEND).clamp(PLACES_MIN, PLACES_MAX);
-    let places = |copies: &BTreeMap<K, u64>| -> u64 {
+    let wanted = places(backends);
+    let length = |copies: &BTreeMap<K, u64>| -> u64 {
         let pairs = clusters.values().zip(copies.values());
         pairs.map(|((_, count), copies)| count * copies).sum()
     };
     let copies = exact(&clusters)
-        .filter(|copies| places(copies) <= wanted)
+        .filter(|copies| length(copies) <= wanted)
         .unwrap_or_else(|| rounded(&clusters, wanted));
     // Too many backends for shares: all alike.
-    let fits = places(&copies) <= u64::from(BACKENDS_PER_LIST_MAX);
+    let fits = length(&copies) <= u64::from(BACKENDS_PER_LIST_MAX);
     let of = |copies: u64| usize::try_from(copies).ok().filter(|_| fits).unwrap_or(1);
     copies.into_iter().map(|(key, n)| (key, of(n))).collect()
 }

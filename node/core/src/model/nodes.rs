@@ -289,7 +289,6 @@ impl Model {
             return;
         };
         let slices_before = self.sources.has_slices(source);
-        let evacuated_before = self.sources.is_evacuated(source);
         let id_before = self.sources.cluster_id(source);
         let changed = self.sources.set_config(source, config);
         for source in changed.iter().chain([&source]) {
@@ -316,8 +315,7 @@ impl Model {
             self.give_up(id);
             self.release_protected();
         }
-        let switched = slices_before != self.sources.has_slices(source)
-            || evacuated_before != self.sources.is_evacuated(source);
+        let switched = slices_before != self.sources.has_slices(source);
         for source in &changed {
             self.inherit_local_networks(*source);
             let names = self.nodes.by_name.keys().filter(|(of, _)| of == source);

@@ -124,11 +124,12 @@ struct Choice {
     local: bool,
     condition: Condition,
     on_dead_node: bool,
-    evacuated: bool,
+    /// See [`Candidate::evacuated_percent`].
+    evacuated_percent: u8,
     rank: usize,
     in_own_zone: bool,
-    /// Its cluster has a share of its own.
-    has_weight: bool,
+    /// Of its cluster, if that has a share of its own.
+    weight: Option<u32>,
 }
 
 impl Candidate for Choice {
@@ -141,8 +142,8 @@ impl Candidate for Choice {
     fn is_on_dead_node(&self) -> bool {
         self.on_dead_node
     }
-    fn is_evacuated(&self) -> bool {
-        self.evacuated
+    fn evacuated_percent(&self) -> u8 {
+        self.evacuated_percent
     }
     fn rank(&self) -> usize {
         self.rank
@@ -150,12 +151,8 @@ impl Candidate for Choice {
     fn is_in_own_zone(&self) -> bool {
         self.in_own_zone
     }
-    fn group(&self) -> u16 {
-        if self.has_weight {
-            self.value.cluster_id
-        } else {
-            0
-        }
+    fn group(&self) -> (u16, u32) {
+        self.weight.map_or((0, 1), |weight| (self.value.cluster_id, weight))
     }
 }
 

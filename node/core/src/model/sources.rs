@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use clustermesh_api::manifest::DRAIN_SECONDS_MAX;
+use clustermesh_api::records::EvacuationOrder;
 
 use ipnetwork::IpNetwork;
 
@@ -23,10 +24,8 @@ struct Source {
     config: Option<ClusterConfig>,
     accepted: Option<u16>,
     synced: bool,
-    /// The own cluster's operator wants no new connections there.
-    is_evacuated: bool,
-    /// Clusters to which its operator wants no new connections, each with its `drainSeconds`.
-    evacuates: Box<[(ClusterName, Option<u32>)]>,
+    /// The orders of its operator.
+    evacuates: Box<[EvacuationOrder]>,
     pod_ranges: Box<[IpNetwork]>,
 }
 
@@ -43,7 +42,6 @@ impl Sources {
             config: Some(ClusterConfig {
                 id: cluster_id,
                 slices: true,
-                evacuated: false,
                 is_policy_local: false,
             }),
             accepted: Some(cluster_id),
@@ -113,49 +111,49 @@ impl Sources {
         config.is_some_and(|config| config.slices)
     }
 
-    /// True if new connections are not to go there: by the order of an operator in any cluster.
-    pub(super) fn is_evacuated(&self, source: SourceId) -> bool {
-        self.get(source).is_some_and(|source| {
-            let is_ordered =
-                |other: &Source| other.evacuates.iter().any(|(name, _)| *name == source.name);
-            source.is_evacuated
-                || source.config.is_some_and(|config| config.evacuated)
-                || self.list.iter().any(is_ordered)
-        })
+    /// The orders of all operators about a cluster.
+    fn orders_about(&self, source: SourceId) -> impl Iterator<Item = &EvacuationOrder> {
+        let orders = self.list.iter().flat_map(|teller| &teller.evacuates);
+        orders.filter(move |order| order.cluster == self.name(source))
     }
 
-    /// The shortest `drainSeconds` of the orders to evacuate a cluster, by its name.
-    pub(super) fn drain_seconds(&self) -> HashMap<&str, u32> {
-        let mut shortest = HashMap::new();
-        for (name, seconds) in self.list.iter().flat_map(|source| &source.evacuates) {
-            if let Some(seconds) = *seconds {
-                let held = shortest.entry(&**name).or_insert(DRAIN_SECONDS_MAX);
-                *held = seconds.min(*held);
-            }
-        }
-        shortest
+    /// The share of a namespace's new connections that is to leave the cluster, 0 to 100.
+    pub(super) fn evacuated_percent(&self, source: SourceId, namespace: &str) -> u8 {
+        let orders = self.orders_about(source);
+        orders
+            .map(|order| order.extent.percent_in(namespace))
+            .max()
+            .unwrap_or(0)
     }
 
-    /// Sets the clusters that a source's operator has evacuated. Returns all clusters that this may concern.
+    /// True if none of a namespace's new connections are to go there.
+    pub(super) fn is_evacuated(&self, source: SourceId, namespace: &str) -> bool {
+        self.evacuated_percent(source, namespace) == 100
+    }
+
+    /// The shortest `drainSeconds` of the orders that move all of a namespace's connections away from the cluster.
+    pub(super) fn drain_seconds(&self, source: SourceId, namespace: &str) -> Option<u32> {
+        let orders = self.orders_about(source);
+        let whole = orders.filter(|order| order.extent.percent_in(namespace) == 100);
+        let shortest = whole.filter_map(|order| order.drain_seconds).min()?;
+        Some(shortest.min(DRAIN_SECONDS_MAX))
+    }
+
+    /// Sets the orders of a source's operator. Returns all clusters that this may concern.
     pub(super) fn set_orders(
         &mut self,
         source: SourceId,
-        orders: Box<[(ClusterName, Option<u32>)]>,
+        orders: Box<[EvacuationOrder]>,
     ) -> Vec<SourceId> {
         let entry = self.list.get_mut(usize::from(source));
         let Some(entry) = entry.filter(|entry| entry.evacuates != orders) else {
             return Vec::new();
         };
         let before = std::mem::replace(&mut entry.evacuates, orders.clone());
-        let names = before.iter().chain(&orders);
-        names.filter_map(|(name, _)| self.find(name)).collect()
-    }
-
-    /// The own operator's order about a cluster.
-    pub(super) fn set_evacuated(&mut self, source: SourceId, is_evacuated: bool) {
-        if let Some(entry) = self.list.get_mut(usize::from(source)) {
-            entry.is_evacuated = is_evacuated;
-        }
+        let orders = before.iter().chain(&orders);
+        orders
+            .filter_map(|order| self.find(&order.cluster))
+            .collect()
     }
 
     /// The ranges from which a cluster says that its nodes get their pod CIDRs.

@@ -128,10 +128,19 @@ fn config(name: &str, id: u16) -> Change {
         config: Some(ClusterConfig {
             id,
             slices: true,
-            evacuated: false,
             is_policy_local: false,
         }),
     }
+}
+
+/// The same with its operator's orders to evacuate these clusters.
+fn ordering(name: &str, id: u16, evacuated: &[&str]) -> Change {
+    let mut change = config(name, id);
+    if let Change::Cluster { evacuates, .. } = &mut change {
+        let order = |name: &&str| clustermesh_api::records::EvacuationOrder::whole(name, 0);
+        *evacuates = evacuated.iter().map(order).collect();
+    }
+    change
 }
 
 fn service(vip: &str, affinity: Affinity) -> Change {

@@ -197,6 +197,12 @@ pub fn ordinary(service: &Service) -> Service {
     service
 }
 
+/// Whether clients outside the cluster can reach the Service.
+pub(super) fn is_external(spec: &k8s_openapi::api::core::v1::ServiceSpec) -> bool {
+    matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer"))
+        || spec.external_ips.iter().flatten().next().is_some()
+}
+
 /// Says what has no effect in a Service that the mesh has.
 #[must_use]
 pub fn ignored(service: &Service, backends: &Backends, is_global: bool) -> Option<String> {
@@ -210,14 +216,9 @@ pub fn ignored(service: &Service, backends: &Backends, is_global: bool) -> Optio
     let has_active = annotation(&CLUSTERS_ANNOTATION)
         .and_then(|text| ClusterPreference::from_annotation(text).ok())
         .is_some_and(|clusters| clusters.active.is_some());
-    let is_external = matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer"))
-        || spec
-            .external_ips
-            .as_ref()
-            .is_some_and(|addresses| !addresses.is_empty());
     let parts = [
         (
-            has_active && is_external && !backends.is_last_resort,
+            has_active && is_external(spec) && !backends.is_last_resort,
             "the active cluster for external clients, which kube-proxy sends to this cluster's pods",
         ),
         (

@@ -14,9 +14,9 @@ use super::clients::Kind;
 use super::resets::Idle;
 use super::world::{World, service};
 
-struct Caller {
-    pod: Pod,
-    vip: SocketAddr,
+pub(super) struct Caller {
+    pub pod: Pod,
+    pub vip: SocketAddr,
 }
 
 impl Caller {
@@ -36,7 +36,7 @@ impl Caller {
 }
 
 /// Two clusters, each with a backend and a client of a Service with these fields.
-async fn two_clusters(fields: &str) -> Result<(World, Vec<Caller>)> {
+pub(super) async fn two_clusters(fields: &str) -> Result<(World, Vec<Caller>)> {
     let config = LabConfig {
         nodes_per_cluster: 1,
         agents_per_cluster: 1,

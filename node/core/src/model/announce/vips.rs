@@ -303,7 +303,7 @@ impl Model {
         let can_serve = here || (elsewhere && anycast == Anycast::Forward);
         if !can_serve {
             Route::Withdrawn
-        } else if elsewhere && self.sources.is_evacuated(OWN) {
+        } else if elsewhere && self.sources.is_evacuated(OWN, &service.namespace) {
             Route::Draining
         } else {
             Route::Announced

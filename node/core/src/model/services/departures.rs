@@ -16,7 +16,7 @@ impl Model {
     /// Connections leave a cluster only for a better one. So a pause, a drill or a failed check of the preferred cluster resets nothing.
     #[must_use]
     pub fn departures(&self) -> BTreeMap<Departure, u32> {
-        let (mut found, evacuations) = (BTreeMap::new(), self.sources.drain_seconds());
+        let mut found = BTreeMap::new();
         for (service, declared) in self
             .services
             .declarations()
@@ -42,27 +42,31 @@ impl Model {
                 continue;
             }
             let mut chosen = None;
-            for cluster in service
-                .origins
-                .iter()
-                .map(|origin| self.sources.name(origin.source))
-            {
-                let ordered = evacuations
-                    .get(cluster)
+            let namespace = &*service.name.namespace;
+            for source in service.origins.iter().map(|origin| origin.source) {
+                let cluster = self.sources.name(source);
+                let ordered = self
+                    .sources
+                    .drain_seconds(source, namespace)
                     .filter(|_| declared.failover.reset_connections != Some(false));
                 // The operator waits no longer than the evacuation's time.
-                let Some(&seconds) = declared.failover.drain_seconds.iter().chain(ordered).min()
+                let Some(seconds) = declared
+                    .failover
+                    .drain_seconds
+                    .into_iter()
+                    .chain(ordered)
+                    .min()
                 else {
                     continue;
                 };
                 let chosen =
                     chosen.get_or_insert_with(|| self.living_clusters(&service.name, None));
-                let place = self.preference_of(declared, cluster);
+                let place = self.preference_of(namespace, declared, cluster);
                 if !chosen.contains(&Some(cluster))
                     && chosen
                         .iter()
                         .flatten()
-                        .any(|other| self.preference_of(declared, other) < place)
+                        .any(|other| self.preference_of(namespace, declared, other) < place)
                 {
                     add(Leaving::Cluster(cluster.to_owned()), seconds);
                 }
@@ -72,11 +76,16 @@ impl Model {
     }
 
     /// Less is better.
-    fn preference_of(&self, service: &ServiceDeclaration, cluster: &str) -> (bool, usize, bool) {
+    fn preference_of(
+        &self,
+        namespace: &str,
+        service: &ServiceDeclaration,
+        cluster: &str,
+    ) -> (bool, usize, bool) {
         let is_evacuated = self
             .sources
             .find(cluster)
-            .is_some_and(|source| self.sources.is_evacuated(source));
+            .is_some_and(|source| self.sources.is_evacuated(source, namespace));
         let second = if cluster == &*self.settings.cluster {
             Affinity::Remote
         } else {

@@ -9,6 +9,7 @@ use super::nat64::is_foreign;
 use super::{Choice, Model};
 use crate::kernel::tables::{frontend_key, ip};
 use crate::lb::ejection::{Ejected, Watched};
+use crate::lb::select::Candidate as _;
 use crate::lb::select::Part;
 use crate::lb::subset::keep_subset;
 use crate::records::{Condition, PROTOCOL_TCP, ServiceDeclaration, ServiceName};
@@ -174,7 +175,7 @@ impl Model {
         declaration: &ServiceDeclaration,
     ) -> Vec<BackendValue> {
         let ready = choices.iter().filter(|choice| {
-            choice.condition == Condition::Ready && !choice.on_dead_node && !choice.evacuated
+            choice.condition == Condition::Ready && !choice.on_dead_node && !choice.is_evacuated()
         });
         if ready.clone().count() <= backends(parts).count() {
             return Vec::new();

@@ -9,10 +9,11 @@ use clustermesh_ebpf_abi::{
 };
 
 use super::nat64::{is_foreign, keep_one_family};
+use super::shares::thin_out;
 use super::{Choice, Model, Origin, Part, ServiceId};
 use crate::kernel::tables::{Key, LIST_ID_NONE, address, frontend_key, ip};
 use crate::lb::external::external_list;
-use crate::lb::select::{self, OnDeadNodes, Wish, spread};
+use crate::lb::select::{self, Candidate, OnDeadNodes, Wish, spread_narrowed};
 use crate::lb::subset::keep_subset;
 use crate::model::policies::is_api_server;
 use crate::model::sources::{OWN, Sources};
@@ -156,13 +157,23 @@ impl Model {
         declaration: &ServiceDeclaration,
     ) -> (Vec<select::Part<Choice>>, OnDeadNodes) {
         let is_here = |choice: &Choice| self.is_here(ip(&choice.value.address));
-        let (mut parts, found) = spread(choices, &Wish::of(declaration));
-        for part in parts.iter_mut().filter(|_| declaration.own_node_first) {
-            if part.backends.iter().any(is_here) {
+        let is_moving = choices.iter().any(Candidate::is_partly_evacuated);
+        let (mut parts, found) = spread_narrowed(choices, &Wish::of(declaration), |backends| {
+            if declaration.own_node_first && backends.iter().any(is_here) {
                 // Other clusters keep the share that their weight gives them.
-                part.backends
-                    .retain(|of| is_here(of) || (of.has_weight && !of.local));
+                backends.retain(|of| is_here(of) || (of.weight.is_some() && !of.local));
             }
+        });
+        if is_moving {
+            // Maglev needs the same list on all nodes.
+            thin_out(
+                &mut parts,
+                if declaration.is_open() {
+                    ""
+                } else {
+                    &self.settings.node
+                },
+            );
         }
         (parts, found)
     }
@@ -197,7 +208,8 @@ impl Model {
         let translates = self.translates(declaration, key);
         let (mut foreign, mut untranslated) = (None, None);
         for origin in &service.origins {
-            let Some(choice_of) = self.choices_from(origin, declaration) else {
+            let Some(choice_of) = self.choices_from(&service.name.namespace, origin, declaration)
+            else {
                 continue;
             };
             for group in origin.groups.iter() {
@@ -255,6 +267,7 @@ impl Model {
     /// not count. The function refuses addresses that were not accepted from the record's cluster.
     pub(super) fn choices_from(
         &self,
+        namespace: &str,
         origin: &Origin,
         service: &ServiceDeclaration,
     ) -> Option<impl Fn(&BackendEndpoint, u16, u8) -> Option<Choice>> {
@@ -263,10 +276,16 @@ impl Model {
         if !service.takes_backends_of(self.sources.name(source)) {
             return None;
         }
-        let evacuated = self.sources.is_evacuated(source);
+        let evacuated_percent = self.sources.evacuated_percent(source, namespace);
         let rank = self.rank_of(self.sources.name(source), &service.clusters);
         let is_passive = service.clusters.is_passive(self.sources.name(source));
-        let has_weight = !service.clusters.weights.is_empty();
+        let weights = &service.clusters.weights;
+        // A cluster without a weight is used only because others are missing.
+        let weight = (!weights.is_empty()).then(|| {
+            weights
+                .get(self.sources.name(source))
+                .map_or(1, |weight| 1.max(*weight))
+        });
         Some(move |endpoint: &BackendEndpoint, port: u16, protocol: u8| {
             (local || self.accepted_from(source, endpoint.address)).then(|| Choice {
                 value: BackendValue {
@@ -282,10 +301,10 @@ impl Model {
                     endpoint.condition
                 },
                 on_dead_node: self.is_given_up(endpoint.address, port, protocol),
-                evacuated,
+                evacuated_percent,
                 rank,
                 in_own_zone: endpoint.zone.is_same(self.nodes.own_zone),
-                has_weight,
+                weight,
             })
         })
     }

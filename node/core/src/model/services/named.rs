@@ -47,7 +47,7 @@ impl Model {
         };
         let (mut named, mut choices) = (Vec::new(), Vec::new());
         for origin in &service.origins {
-            let Some(choice_of) = self.choices_from(origin, declaration) else {
+            let Some(choice_of) = self.choices_from(&name.namespace, origin, declaration) else {
                 continue;
             };
             let cluster = self.sources.name(origin.source);
@@ -59,7 +59,7 @@ impl Model {
                 else {
                     continue;
                 };
-                choice.has_weight = false;
+                choice.weight = None;
                 choices.push(choice);
                 if endpoint.condition != Condition::Unusable {
                     let ports = declaration.ports.iter().filter_map(|port| {

@@ -8,6 +8,7 @@ use clustermesh_ebpf_abi::FrontendKey;
 use super::standby::standby_key;
 use super::{Choice, Model};
 use crate::kernel::tables::ip;
+use crate::lb::select::Candidate as _;
 use crate::records::{Condition, ServiceName};
 
 /// A backend as this node sees it.
@@ -84,7 +85,7 @@ impl Model {
                 && !self.is_passive(&declaration, choice.value.cluster_id)
                 && ready.contains(&ip(&choice.value.address)),
             is_on_dead_node: choice.on_dead_node,
-            is_evacuated: choice.evacuated,
+            is_evacuated: choice.is_evacuated(),
             rank: choice.rank,
             is_in_own_zone: choice.in_own_zone,
             places: list

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::{Model, OWN};
 use crate::health::reachability::NodeName;
+use crate::lb::select::Candidate as _;
 use crate::records::{BackendEndpoint, Condition, EndpointGroup, PROTOCOL_TCP, ServiceName};
 
 impl Model {
@@ -72,7 +73,7 @@ impl Model {
             && self.services.own_ranges.is_none();
         let (mut here, mut elsewhere) = (false, false);
         for origin in &service.origins {
-            let Some(choice_of) = self.choices_from(origin, declaration) else {
+            let Some(choice_of) = self.choices_from(&name.namespace, origin, declaration) else {
                 continue;
             };
             for group in origin.groups.iter() {
@@ -89,7 +90,7 @@ impl Model {
                     .find(|choice| choice.condition == Condition::Ready && !choice.on_dead_node)
                 {
                     here |= choice.local;
-                    elsewhere |= !choice.local && !choice.evacuated;
+                    elsewhere |= !choice.local && !choice.is_evacuated();
                 }
             }
         }

@@ -7,7 +7,8 @@ use clustermesh_ebpf_abi::BackendValue;
 
 use super::{Choice, Model};
 use crate::lb::select::Part;
-use crate::lb::weights::copies;
+use crate::lb::subset::keep_subset;
+use crate::lb::weights::{copies, places};
 
 /// Backends that have a share together: the place of their [`Part`], and their cluster if clusters have weights.
 type Group = (usize, u16);
@@ -81,6 +82,20 @@ impl Model {
             std::iter::repeat_n(backend, copies)
         };
         list.into_iter().flat_map(of).collect()
+    }
+}
+
+/// Each backend takes at least one place in the list. So a part with a small share keeps only as many backends as it has places.
+pub(super) fn thin_out(parts: &mut [Part<Choice>], node: &str) {
+    let all = places(parts.iter().map(|part| part.backends.len() as u64).sum());
+    let sum: u64 = parts.iter().map(|part| u64::from(part.share)).sum();
+    for part in parts {
+        let most = usize::try_from(all * u64::from(part.share) / sum.max(1)).unwrap_or(usize::MAX);
+        let mut kept = Vec::from_iter(part.backends.iter().map(|of| of.value));
+        keep_subset(&mut kept, most.max(1), node);
+        kept.sort_unstable();
+        part.backends
+            .retain(|of| kept.binary_search(&of.value).is_ok());
     }
 }
 

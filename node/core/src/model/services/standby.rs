@@ -5,6 +5,7 @@ use clustermesh_ebpf_abi::{BackendValue, FRONTEND_STANDBY, FrontendKey};
 use super::nat64::is_foreign;
 use super::{Choice, FRONTENDS_WANTED_MAX, Model, ServiceId};
 use crate::kernel::tables::ip;
+use crate::lb::select::Candidate as _;
 use crate::lb::select::{Wish, spread};
 use crate::records::{Condition, ServiceDeclaration};
 
@@ -44,7 +45,7 @@ impl Model {
             of.value != *used
                 && of.condition == Condition::Ready
                 && !of.on_dead_node
-                && !of.evacuated
+                && !of.is_evacuated()
                 && (!is_foreign(frontend, &of.value) || self.is_translatable(ip(&of.value.address)))
         });
         let (parts, _) = spread(choices, &Wish::of(declaration));

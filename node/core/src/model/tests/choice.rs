@@ -274,10 +274,8 @@ impl World {
                 });
             }
         }
-        changes.extend(self.evacuated.iter().map(|index| Change::Evacuation {
-            cluster: cluster(CLUSTERS[*index]),
-            is_ordered: true,
-        }));
+        let evacuated = Vec::from_iter(self.evacuated.iter().map(|index| CLUSTERS[*index]));
+        changes.push(super::ordering(CLUSTERS[0], 1, &evacuated));
         for (number, service) in self.services.iter().enumerate() {
             self.add_service(number, service, &mut changes);
         }

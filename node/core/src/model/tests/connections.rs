@@ -215,10 +215,7 @@ fn no_failure_gives_a_passive_cluster_connections() {
     let mut model = declared(west_is_active);
     // The VIP is also kube-proxy's.
     model.set_service_ranges(&[]);
-    model.apply(Change::Evacuation {
-        cluster: cluster("west"),
-        is_ordered: true,
-    });
+    model.apply(super::ordering("east", 1, &["west"]));
     model.set_drilled_nodes([NodeName::new("west", "w1")].into_iter().collect());
     for dead in [&[][..], &[WEST]] {
         silence(&mut model, dead, 0);
@@ -297,9 +294,9 @@ fn an_evacuation_resets_on_request_unless_the_service_forbids_it_or_has_no_other
     ] {
         let mut model =
             declared(|service| service.failover = Failover::from_annotation(failover).unwrap());
-        let mut order = config("west", 2);
+        let mut order = super::ordering("west", 2, &["west"]);
         if let Change::Cluster { evacuates, .. } = &mut order {
-            *evacuates = [(cluster("west"), ordered)].into();
+            evacuates[0].drain_seconds = ordered;
         }
         model.apply(order);
         assert_eq!(

@@ -120,7 +120,6 @@ fn peers_without_slices_are_read_from_their_service_records() {
         config: Some(ClusterConfig {
             id: 2,
             slices: false,
-            evacuated: false,
             is_policy_local: false,
         }),
     });

@@ -70,65 +70,95 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
     let all = backends(&model, "172.20.0.1");
     let own = ["10.1.0.4", "10.1.1.4"];
     assert!(all.len() > own.len());
-    let ordered = |name: &str, is_ordered| Change::Evacuation {
-        cluster: cluster(name),
-        is_ordered,
-    };
-    // By this cluster's operator.
-    model.apply(ordered("west", true));
-    settle(&mut model);
-    assert_eq!(backends(&model, "172.20.0.1"), own);
-    model.apply(ordered("west", false));
-    settle(&mut model);
-    assert_eq!(backends(&model, "172.20.0.1"), all);
-    // By the cluster's own word.
-    let said = |evacuated| Change::Cluster {
-        evacuates: Box::default(),
-        spiffe_roots: None,
-        spares: Default::default(),
-        pod_ranges: Box::default(),
-        name: cluster("west"),
-        config: Some(ClusterConfig {
-            id: 2,
-            slices: true,
-            evacuated,
-            is_policy_local: false,
-        }),
-    };
-    model.apply(said(true));
-    settle(&mut model);
-    assert_eq!(backends(&model, "172.20.0.1"), own);
-    // By the operator of a third cluster, who also takes it back.
-    model.apply(said(false));
-    let third = |orders: &[&str]| Change::Cluster {
-        evacuates: orders.iter().map(|name| (cluster(name), None)).collect(),
-        spiffe_roots: None,
-        spares: Default::default(),
-        pod_ranges: Box::default(),
-        name: cluster("north"),
-        config: Some(ClusterConfig {
-            id: 3,
-            slices: true,
-            evacuated: false,
-            is_policy_local: false,
-        }),
-    };
-    let mut after = |orders: &[&str]| {
-        model.apply(third(orders));
+    let all = Vec::from_iter(all.iter().map(String::as_str));
+    for (teller, id, evacuated, expected) in [
+        ("east", 1, &["west"][..], &own[..]),
+        ("east", 1, &[], &all),
+        ("west", 2, &["west"], &own),
+        ("west", 2, &[], &all),
+        ("north", 3, &["west"], &own),
+        ("north", 3, &["east"], &["10.2.0.4"]),
+        // With every cluster evacuated, a service keeps what it has.
+        ("west", 2, &["west"], &all),
+        ("north", 3, &[], &own),
+    ] {
+        model.apply(super::ordering(teller, id, evacuated));
         settle(&mut model);
-        backends(&model, "172.20.0.1")
-    };
-    assert_eq!(after(&["west"]), own);
-    assert_eq!(after(&["east"]), ["10.2.0.4"]);
-    assert_eq!(after(&[]), all);
-    model.apply(said(true));
-    // With every cluster evacuated, a service keeps what it has.
-    model.apply(ordered("east", true));
-    settle(&mut model);
-    assert_eq!(backends(&model, "172.20.0.1"), all);
-    model.apply(said(false));
-    settle(&mut model);
-    assert_eq!(backends(&model, "172.20.0.1").len(), all.len() - own.len());
+        assert_eq!(
+            backends(&model, "172.20.0.1"),
+            expected,
+            "{teller} {evacuated:?}"
+        );
+    }
+}
+
+#[test]
+fn a_partial_evacuation_moves_its_share_whatever_the_number_of_backends() {
+    for (there, percent, prefers_own_node) in [
+        (1, 10, false),
+        (30, 1, false),
+        (30, 5, false),
+        (200, 50, false),
+        (30, 99, false),
+        (2, 10, true),
+    ] {
+        let addresses = Vec::from_iter((0..there).map(|number| format!("10.2.0.{}", number + 4)));
+        let mut changes = two_clusters();
+        changes.extend(
+            addresses
+                .iter()
+                .map(|ip| pod("west", ip, WEST_ID << 16 | 300, "192.0.2.21")),
+        );
+        changes.push(slice(
+            "west",
+            "web-w",
+            &Vec::from_iter(addresses.iter().map(|ip| (ip.as_str(), Ready))),
+        ));
+        let mut declared = service(
+            "172.20.0.1",
+            if prefers_own_node {
+                Affinity::None
+            } else {
+                Affinity::Local
+            },
+        );
+        if let Change::Service {
+            declaration: Some(declaration),
+            ..
+        } = &mut declared
+        {
+            declaration.own_node_first = prefers_own_node;
+        }
+        changes.push(declared);
+        let mut order = super::ordering("east", 1, &["east"]);
+        if let Change::Cluster { evacuates, .. } = &mut order {
+            evacuates[0].extent.percent = percent;
+        }
+        changes.push(order);
+        if prefers_own_node {
+            // The node knows its pods by its range.
+            for change in &mut changes {
+                if let Change::Node {
+                    name,
+                    node: Some(node),
+                    ..
+                } = change
+                    && &**name == "e1"
+                {
+                    node.pod_cidrs = vec!["10.1.0.0/24".parse().unwrap()];
+                }
+            }
+        }
+        let mut model = listed(changes, Tables::default());
+        settle(&mut model);
+        let list = backends(&model, "172.20.0.1");
+        let moved = list.iter().filter(|ip| ip.starts_with("10.2.")).count() * 1_000 / list.len();
+        let error = moved.abs_diff(usize::from(percent) * 10);
+        assert!(
+            error <= 10 + usize::from(percent),
+            "{moved} of 1,000 in place of {percent} % to {there} backends"
+        );
+    }
 }
 
 #[test]

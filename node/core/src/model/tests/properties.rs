@@ -84,7 +84,6 @@ fn change_of(op: &Op) -> Option<Change> {
             config: id.map(|id| ClusterConfig {
                 id,
                 slices: *slices,
-                evacuated: false,
                 is_policy_local: false,
             }),
         },
