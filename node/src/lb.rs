@@ -10,6 +10,7 @@ mod feature;
 mod outliers;
 mod remapped;
 mod resets;
+mod service_health;
 mod survey;
 mod udp_sockets;
 mod unanswered;

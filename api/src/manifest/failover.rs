@@ -39,6 +39,9 @@ pub struct Failover {
     /// Each node ejects backends whose TCP handshakes fail, or take far longer than the others'; left out: none does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outlier_detection: Option<OutlierDetection>,
+    /// Each node answers `GET /NAMESPACE/NAME` at port 4248, with 503 while outside users should go to another cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub publish_health: bool,
 }
 
 /// Settings for the ejection of backends.

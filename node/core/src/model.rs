@@ -92,6 +92,7 @@ pub use nodes::NODE_ADDRESSES_WANTED_MAX;
 pub use observe::{Observation, Snapshot};
 pub use pairs::{Mismatch, OwnProtection};
 pub use paths::{EMPTY_NODE, PathTarget};
+pub use services::health::ServiceHealth;
 pub use services::{
     BACKENDS_WANTED_MAX, BackendUse, Connection, FRONTENDS_WANTED_MAX, SeenBackend,
     ServicesOfBackends, Via,

@@ -5,7 +5,7 @@
 //! clients connect, and a Maglev table for each list. It watches the records on its own. Until a new list has its
 //! table, the programs choose a backend by the connection's hash and the number of backends.
 
-mod health_check;
+pub(super) mod health_check;
 mod host_ports;
 mod maglev;
 

@@ -19,8 +19,8 @@ use tokio::sync::{broadcast, watch};
 
 use super::config::LoadBalancer;
 use super::{
-    LbFeature, LbMetrics, departures, dsr, ejection, external, outliers, remapped, resets, survey,
-    udp_sockets, unanswered,
+    LbFeature, LbMetrics, departures, dsr, ejection, external, outliers, remapped, resets,
+    service_health, survey, udp_sockets, unanswered,
 };
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
@@ -75,6 +75,10 @@ impl Feature for LbFeature {
         drain.spawn(
             "lb-unanswered",
             unanswered::run(self.clone(), drain.clone()),
+        );
+        drain.spawn(
+            "lb-service-health",
+            service_health::run(self.clone(), drain.clone()),
         );
         match Visitor::start() {
             Ok(visitor) => {

@@ -41,6 +41,8 @@ pub const SOURCE_PORTS: RangeInclusive<u16> = 32_768..=u16::MAX;
 const LOCALHOST_NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 /// kube-proxy's health port. Cloud load balancers probe it for the Services without a `healthCheckNodePort`.
 pub const NODE_HEALTH_PORT: u16 = 10_256;
+/// Load balancers and DNS failover ask here whether this cluster should get a Service's outside users.
+pub const SERVICE_HEALTH_PORT: u16 = 4_248;
 
 /// Addresses that this node uses for clients outside the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

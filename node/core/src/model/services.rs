@@ -8,6 +8,7 @@ mod drill;
 mod ejected;
 mod failing;
 mod frontends;
+pub(super) mod health;
 mod imports;
 mod named;
 mod nat64;
@@ -152,7 +153,8 @@ impl Candidate for Choice {
         self.in_own_zone
     }
     fn group(&self) -> (u16, u32) {
-        self.weight.map_or((0, 1), |weight| (self.value.cluster_id, weight))
+        self.weight
+            .map_or((0, 1), |weight| (self.value.cluster_id, weight))
     }
 }
 

@@ -89,7 +89,7 @@ pub async fn answer_for_node(port: u16, serves_node_ports: impl Fn() -> bool) {
 }
 
 /// Listens on all addresses of both families, or of IPv4 if the machine has no IPv6.
-async fn listen(port: u16) -> io::Result<TcpListener> {
+pub async fn listen(port: u16) -> io::Result<TcpListener> {
     match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
@@ -102,14 +102,17 @@ async fn serve(socket: TcpListener, answer: impl Fn() -> String) {
     let listener = Listener::queueing("a health-check port", socket, QUESTIONS_MAX);
     let respond = move |stream, _| {
         let text = answer();
-        // A client that does not read its answer is dropped.
-        async move { drop(timeout(ANSWERED_WITHIN, talk(stream, &text)).await) }
+        talk(stream, move |_| text)
     };
     listener.serve_until_dropped(respond).await;
 }
 
-/// Gives the same answer to every request, then closes the connection.
-async fn talk(mut stream: TcpStream, text: &str) -> io::Result<()> {
+/// Answers the request's path, then closes the connection. A client that is too slow is dropped.
+pub async fn talk(stream: TcpStream, answer: impl FnOnce(&str) -> String) {
+    drop(timeout(ANSWERED_WITHIN, exchange(stream, answer)).await);
+}
+
+async fn exchange(mut stream: TcpStream, answer: impl FnOnce(&str) -> String) -> io::Result<()> {
     let mut head: Vec<u8> = Vec::new();
     let mut part = [0; 512];
     while head.len() < HEAD_BYTES_MAX && !head.windows(4).any(|end| end == b"\r\n\r\n") {
@@ -118,7 +121,9 @@ async fn talk(mut stream: TcpStream, text: &str) -> io::Result<()> {
             length => head.extend(part.iter().copied().take(length)),
         }
     }
-    stream.write_all(text.as_bytes()).await?;
+    let head = String::from_utf8_lossy(&head);
+    let path = head.split([' ', '?']).nth(1).unwrap_or_default();
+    stream.write_all(answer(path).as_bytes()).await?;
     stream.shutdown().await
 }
 
@@ -137,7 +142,7 @@ fn answer(backends: &LocalBackends) -> String {
     response(status, &body)
 }
 
-fn response(status: &str, body: &Value) -> String {
+pub fn response(status: &str, body: &Value) -> String {
     let body = body.to_string();
     format!(
         "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",

@@ -10,7 +10,7 @@ use clustermesh_nftables::Protocol::{Tcp, Udp};
 use clustermesh_nftables::{Rule, tcp};
 
 use super::{Model, OWN};
-use crate::lb::external::NODE_HEALTH_PORT;
+use crate::lb::external::{NODE_HEALTH_PORT, SERVICE_HEALTH_PORT};
 use crate::policy::OwnTraffic;
 use crate::records::ServiceDeclaration;
 
@@ -181,6 +181,8 @@ impl Model {
                 (has_health_port && !declared.node_ports.is_empty()).then_some(NODE_HEALTH_PORT);
             declared.health_port.or(of_node)
         });
+        let health_ports =
+            health_ports.chain(self.publishes_health().then_some(SERVICE_HEALTH_PORT));
         let health_ports = Vec::from_iter(BTreeSet::from_iter(health_ports));
         let served = self.served_ports(|_| true);
         let mut traffic = OwnTraffic {
