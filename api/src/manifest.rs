@@ -53,7 +53,7 @@ pub use active_cluster::{
 };
 pub use annotations::{
     AFFINITY_ANNOTATION, Affinity, AnnotationError, GLOBAL_ANNOTATION, NAT46X64_ANNOTATION,
-    REFUSED_ANNOTATION, SHARED_ANNOTATION, ServiceAnnotations, is_own_annotation,
+    REFUSED_ANNOTATION, SHARED_ANNOTATION, ServiceAnnotations, is_own_annotation, misspelt,
 };
 pub use bgp_neighbor::{
     BgpAdvertisement, BgpBfd, BgpLearn, BgpNeighborManifest, BgpNeighborSpec, BgpRouteKind,
@@ -91,7 +91,9 @@ pub use egress::{
 };
 pub use egress_pool::{EgressIpPoolManifest, EgressIpPoolSpec};
 pub use evacuation::{EvacuationManifest, EvacuationSpec, EvacuationStatus, StoredEvacuation};
-pub use failover::{BY_KUBE_PROXY_ANNOTATION, DRAIN_SECONDS_MAX, FAILOVER_ANNOTATION, Failover, OutlierDetection};
+pub use failover::{
+    BY_KUBE_PROXY_ANNOTATION, DRAIN_SECONDS_MAX, FAILOVER_ANNOTATION, Failover, OutlierDetection,
+};
 pub use import_policy::{
     ALL_SERVICES, KIND_SERVICE_IMPORT_POLICY, ServiceImportPolicyManifest, ServiceImportPolicySpec,
 };

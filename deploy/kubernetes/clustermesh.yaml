@@ -392,13 +392,13 @@ spec:
         apiVersions: [v1]
         operations: [CREATE]
         resources: [serviceaccounts/token]
-        resourceNames: [clustermesh-operator, clustermesh-responder]
+        resourceNames: [clustermesh-operator, clustermesh-responder, clustermesh-reader]
   validations:
     - expression: >-
         has(object.spec.audiences) && object.spec.audiences.filter(audience, audience.startsWith('clustermesh.io/enrolment/user/'))
         == ['clustermesh.io/enrolment/user/' + request.userInfo.username]
       reason: Forbidden
-      message: a token that can change the mesh must name its user; use a clustermesh CLI as new as the chart
+      message: a token for the mesh must name its user; use a clustermesh CLI as new as the chart
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -432,7 +432,7 @@ rules:
     verbs: [get]
   - apiGroups: [""]
     resources: [pods/portforward]
-    resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
+    resourceNames: [clustermesh-access-0, clustermesh-access-1]
     verbs: [create, get]
   - apiGroups: [apps]
     resources: [daemonsets]
@@ -459,7 +459,7 @@ rules:
     verbs: [get]
   - apiGroups: [""]
     resources: [pods/portforward]
-    resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
+    resourceNames: [clustermesh-access-0, clustermesh-access-1]
     verbs: [create, get]
   - apiGroups: [apps]
     resources: [daemonsets]
@@ -492,6 +492,55 @@ rules:
     resources: [daemonsets]
     resourceNames: [clustermesh-node]
     verbs: [get]
+---
+# kubectl rejects the commonest mistakes in a Service's annotations at once. The controller finds the others, and keeps the previous
+# annotations. A value that is there already blocks no other edit.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: clustermesh-services
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [CREATE, UPDATE]
+        resources: [services]
+  variables:
+    - name: now
+      expression: "has(object.metadata.annotations) ? object.metadata.annotations : {}"
+    - name: before
+      expression: "oldObject != null && has(oldObject.metadata.annotations) ? oldObject.metadata.annotations : {}"
+    - name: changed
+      expression: variables.now.filter(key, !(key in variables.before) || variables.before[key] != variables.now[key])
+  validations:
+    - expression: >-
+        ['service.cilium.io/global', 'service.cilium.io/shared', 'clustermesh.io/nat46x64'].all(key,
+        !(key in variables.changed) || variables.now[key].lowerAscii() in ['true', 'false'])
+      message: the annotations service.cilium.io/global, service.cilium.io/shared and clustermesh.io/nat46x64 must be "true" or "false"
+    - expression: >-
+        !('service.cilium.io/affinity' in variables.changed)
+        || variables.now['service.cilium.io/affinity'].lowerAscii() in ['local', 'remote', 'none']
+      message: the annotation service.cilium.io/affinity must be "local", "remote" or "none"
+    - expression: >-
+        !('service.cilium.io/affinity' in variables.changed || 'clustermesh.io/clusters' in variables.changed)
+        || !('service.cilium.io/affinity' in variables.now && 'clustermesh.io/clusters' in variables.now)
+        || variables.now['service.cilium.io/affinity'].lowerAscii() == 'none'
+        || !variables.now['clustermesh.io/clusters'].matches(r'"(order|weights|active|nearest)"\s*:\s*([\[{]\s*"|"|true)')
+      message: the annotation clustermesh.io/clusters takes the place of service.cilium.io/affinity; remove that in the same command
+    - expression: >-
+        !('clustermesh.io/clusters' in variables.changed)
+        || !variables.now['clustermesh.io/clusters'].matches(r'":\s*(-|[0-9]+\.)')
+      message: the numbers in the annotation clustermesh.io/clusters must be whole, and not negative
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: clustermesh-services
+spec:
+  policyName: clustermesh-services
+  validationActions: [Deny]
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -1120,3 +1169,94 @@ spec:
       volumes:
         - name: sockets
           hostPath: {path: /run/clustermesh/wireguard, type: DirectoryOrCreate}
+---
+# Readers and responders reach the servers by a port-forward to these pods. One to a server's pod would open every loopback port of its node.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: clustermesh-access
+  namespace: clustermesh
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: clustermesh-access
+  namespace: clustermesh
+rules:
+  - apiGroups: [""]
+    resources: [pods]
+    resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: clustermesh-access
+  namespace: clustermesh
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: clustermesh-access
+subjects:
+  - kind: ServiceAccount
+    name: clustermesh-access
+    namespace: clustermesh
+---
+# A StatefulSet, because RBAC needs fixed names.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: clustermesh-access
+  namespace: clustermesh
+  labels:
+    app.kubernetes.io/name: clustermesh-access
+spec:
+  replicas: 2
+  podManagementPolicy: Parallel
+  serviceName: clustermesh-access
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: clustermesh-access
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: clustermesh-access
+      annotations: {}
+    spec:
+      serviceAccountName: clustermesh-access
+      terminationGracePeriodSeconds: 1
+      imagePullSecrets: []
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{"key":"CriticalAddonsOnly","operator":"Exists"},{"key":"node-role.kubernetes.io/control-plane","operator":"Exists"}]
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector: {matchLabels: {app.kubernetes.io/name: clustermesh-access}}
+      containers:
+        - name: access
+          image: "clustermesh:0.3.0"
+          imagePullPolicy: IfNotPresent
+          command: [clustermesh-kubernetes, access]
+          args:
+            - --ports=12379,12381
+            - --ready-socket=/run/clustermesh-access/ready.sock
+          readinessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, /run/clustermesh-access/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: 10
+          env:
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+          resources: {"requests":{"cpu":"1m","memory":"24Mi"}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+            readOnlyRootFilesystem: true
+          volumeMounts:
+            - {name: run, mountPath: /run/clustermesh-access}
+      volumes:
+        - name: run
+          emptyDir: {medium: Memory}

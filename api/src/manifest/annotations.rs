@@ -178,10 +178,7 @@ impl ServiceAnnotations {
             }
         }
         for name in annotations.keys() {
-            let differs = |known: &&str| {
-                (1..=SLIP_LETTERS_MAX).contains(&strsim::damerau_levenshtein(name, known))
-            };
-            if let Some(meant) = KNOWN.into_iter().find(differs) {
+            if let Some(meant) = misspelt(name, &KNOWN) {
                 return Err(AnnotationError::Name {
                     name: name.clone(),
                     meant,
@@ -190,6 +187,14 @@ impl ServiceAnnotations {
         }
         Ok(())
     }
+}
+
+/// The known name of which `name` looks like a typing mistake.
+#[must_use]
+pub fn misspelt(name: &str, known: &[&'static str]) -> Option<&'static str> {
+    let differs =
+        |known: &&str| (1..=SLIP_LETTERS_MAX).contains(&strsim::damerau_levenshtein(name, known));
+    known.iter().copied().find(differs)
 }
 
 fn is(value: &str, word: &str) -> bool {

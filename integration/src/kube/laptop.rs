@@ -256,6 +256,17 @@ async fn inspect(laptop: &Laptop, a: &KubeCluster) -> Result<()> {
     .await?;
     // Kubernetes notes the time of a write in whole seconds.
     tokio::time::sleep(Duration::from_secs(1)).await;
+    for wrong in [
+        "service.cilium.io/global=yes",
+        "service.cilium.io/affinity=near",
+        r#"service.cilium.io/affinity=local clustermesh.io/clusters={"weights":{"a":9}}"#,
+        r#"clustermesh.io/clusters={"weights":{"a":0.9}}"#,
+    ] {
+        let asked = a.kubectl(&format!("annotate {service} {wrong}")).await;
+        let is_rejected =
+            asked.is_err_and(|error| format!("{error:#}").contains("clustermesh-services"));
+        ensure!(is_rejected, "Kubernetes does not reject {wrong}");
+    }
     a.kubectl(&format!("annotate {service} service.cilium.io/global=true"))
         .await?;
     until("the history names kubectl", || async {

@@ -20,6 +20,10 @@ kinds! {
     SERVICE_NOT_GLOBAL = "service-not-global", Warning, check "services", grace 10,
     remedy "to use the peer's backends, annotate it here with `service.cilium.io/global: \"true\"`";
 
+    /// A Service's `order` or `weights` name a cluster that is neither this one nor a peer. Its traffic goes to the other clusters.
+    SERVICE_UNKNOWN_CLUSTER = "service-unknown-cluster", Warning, check "services", grace 10,
+    remedy "correct or remove the name in the annotation clustermesh.io/clusters, or in `spec.clusters`; `clustermesh status` lists the peers";
+
     /// The controller refuses an edit of a Service's annotations. The previous ones stay in force.
     SERVICE_EDIT_REFUSED = "service-edit-refused", Error, check "services",
     remedy "correct the annotation that the cause names; `clustermesh check -f` finds such faults before you apply a manifest";
@@ -152,7 +156,7 @@ kinds! {
     SERVER_TASK_FAILS = "server-task-fails", Warning, check "server", grace 15,
     remedy "correct the file, port or setting that the cause names; the server's log says when it began";
 
-    /// Within the last minute, a server has refused a certificate to a machine or pod that is no stranger, so it has not joined.
+    /// Within the last minute, a server has refused a certificate to a machine or pod with a real token, so it has not joined.
     /// Unknown tokens and revoked keys raise nothing.
     ENROLMENT_REFUSED = "enrolment-refused", Warning, check "server",
     remedy "do what the cause says; the server's log has each refusal";

@@ -14,7 +14,8 @@ use clustermesh_api::records::{
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::{
     HOST_DOWN, HOST_NOT_EXPORTED, SERVICE_EDIT_REFUSED, SERVICE_MISMATCH, SERVICE_NOT_GLOBAL,
-    SERVICE_NOT_READY, SERVICE_PORT_CLOSED, SERVICE_UNUSABLE, SERVICE_WITHOUT_FAILOVER,
+    SERVICE_NOT_READY, SERVICE_PORT_CLOSED, SERVICE_UNKNOWN_CLUSTER, SERVICE_UNUSABLE,
+    SERVICE_WITHOUT_FAILOVER,
 };
 use clustermesh_conditions::mesh::some_of;
 
@@ -102,6 +103,9 @@ pub fn survey(reader: &dyn Reader, own: &str, peers: &[&str]) -> Survey {
             .conditions
             .extend(active::disagreements(own, &service, &clusters));
         found.conditions.extend(of_hosts(&service, &clusters));
+        found
+            .conditions
+            .extend(unknown_clusters(own, &service, peers));
         if let Some(cause) = metadata.annotations.get(REFUSED_ANNOTATION) {
             let object = format!("service {namespace}/{}", metadata.name);
             let cause = format!("its previous annotations stay in force: {cause}");
@@ -132,6 +136,24 @@ pub fn survey(reader: &dyn Reader, own: &str, peers: &[&str]) -> Survey {
         }
     }
     found
+}
+
+fn unknown_clusters(own: &str, service: &StoredService, peers: &[&str]) -> Option<Condition> {
+    let (metadata, preference) = (&service.object.metadata, &service.object.spec.clusters);
+    let named = preference
+        .order
+        .iter()
+        .chain(preference.weights.keys())
+        .map(String::as_str);
+    let unknown = Vec::from_iter(named.filter(|name| *name != own && !peers.contains(name)));
+    (!unknown.is_empty()).then(|| {
+        let object = format!("service {}/{}", metadata.namespace, metadata.name);
+        let cause = format!(
+            "it prefers the unknown cluster {}",
+            some_of(unknown.into_iter())
+        );
+        SERVICE_UNKNOWN_CLUSTER.raise(object, cause)
+    })
 }
 
 /// Says which hosts without an agent other clusters cannot use.

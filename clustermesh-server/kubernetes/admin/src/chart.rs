@@ -18,6 +18,7 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../../deploy/kubernetes/chart/templates/quota.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/rbac.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/users.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/annotations.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/scc.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/config.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/gateway.yaml"),

@@ -58,6 +58,22 @@ fn a_refused_edit_of_a_working_service_is_reported() {
 }
 
 #[test]
+fn a_weight_for_an_unknown_cluster_is_reported() {
+    for (peer, is_known) in [("b", true), ("wset", false)] {
+        let mut manifest: serde_json::Value = serde_json::from_slice(&cart(&[GLOBAL])).unwrap();
+        manifest["spec"]["clusters"] = json!({"weights": {"c1": 0, peer: 100}});
+        let manifest = Bytes::from(manifest.to_string());
+        let text = found(
+            (&manifest, Some(true)),
+            (&manifest, Some(true)),
+            &[Kind::Services],
+        );
+        assert_eq!(text.is_empty(), is_known, "{text}");
+        assert_eq!(text.contains("unknown cluster wset"), !is_known, "{text}");
+    }
+}
+
+#[test]
 fn each_fault_names_its_cluster_and_cause() {
     let (global, local) = (cart(&[GLOBAL]), cart(&[]));
     let preferring = cart(&[GLOBAL, ("service.cilium.io/affinity", "local")]);

@@ -606,12 +606,17 @@ fn people_are_told_what_the_mesh_ignores_or_lacks() {
         "service.kubernetes.io/topology-mode".to_owned(),
         "Auto".to_owned(),
     );
+    annotations.insert("clustermesh.io/cluster".to_owned(), "{}".to_owned());
     objects.see(Seen::Changed(affine.clone()));
     objects.take_difference();
     let notes = objects.notes();
     let note = notes.first().unwrap();
     assert_eq!((note.kind, note.uid.as_deref()), ("Service", Some("u")));
     assert!(note.message.contains("topology-aware hints"), "{note:?}");
+    assert!(
+        note.message.contains("write clustermesh.io/clusters"),
+        "{note:?}"
+    );
     affine.metadata.annotations = None;
     objects.see(Seen::Changed(affine));
     objects.take_difference();

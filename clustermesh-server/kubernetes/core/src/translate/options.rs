@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{
-    CLUSTERS_ANNOTATION, ClusterPreference, FAILOVER_ANNOTATION, Failover, ServiceSpec,
-    SessionAffinity, SessionAffinityConfig, TrafficDistribution, TrafficPolicy,
+    CLUSTERS_ANNOTATION, ClusterPreference, FAILOVER_ANNOTATION, Failover, NAT46X64_ANNOTATION,
+    ServiceSpec, SessionAffinity, SessionAffinityConfig, TrafficDistribution, TrafficPolicy,
+    misspelt,
 };
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec as KubernetesService};
 
@@ -234,13 +235,31 @@ pub fn ignored(service: &Service, backends: &Backends, is_global: bool) -> Optio
             "SCTP ports, which need kube-proxy",
         ),
         (
+            annotation(&"service.cilium.io/global-sync-endpoint-slices")
+                .is_some_and(|value| value == "true"),
+            "the annotation service.cilium.io/global-sync-endpoint-slices",
+        ),
+        (
             has_hints,
             "topology-aware hints; write spec.trafficDistribution",
         ),
     ];
-    let parts: Vec<&str> = parts
+    let keys = service.metadata.annotations.iter().flatten();
+    let slips = keys.filter_map(|(key, _)| {
+        let known = [
+            CLUSTERS_ANNOTATION,
+            FAILOVER_ANNOTATION,
+            NAT46X64_ANNOTATION,
+        ];
+        Some(format!(
+            "the annotation {key}; write {}",
+            misspelt(key, &known)?
+        ))
+    });
+    let parts = parts
         .into_iter()
-        .filter_map(|(is, part)| is.then_some(part))
-        .collect();
+        .filter(|(is, _)| *is)
+        .map(|(_, part)| part.to_owned());
+    let parts = Vec::from_iter(parts.chain(slips));
     (!parts.is_empty()).then(|| format!("the mesh ignores {}", parts.join(", and ")))
 }
